@@ -1,4 +1,4 @@
-//! Runs node programs with etcd's API, and measures them under load.
+//! Runs servers that have etcd's API, such as Balsa and etcd, and measures them under load.
 //!
 //! - [`process`]: node processes, single or as a cluster, that can be paused, killed and restarted;
 //! - [`client`]: a connection to one node;

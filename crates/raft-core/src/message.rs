@@ -51,7 +51,7 @@ pub enum Body {
     },
     /// The follower's log matches the leader's up to `matched`, and this part is durable.
     AppendAccepted {
-        /// The highest index that is durable and verified against this leader in this term.
+        /// The highest index that is durable and known to match the log of this term's leader.
         matched: Index,
     },
     /// The follower's log does not hold the entry `prev` of the append.
@@ -77,8 +77,8 @@ pub enum Body {
     HeartbeatAck {
         /// The heartbeat's round.
         round: Round,
-        /// How far the follower's log is verified against this leader in this term. From this the
-        /// leader finds out whether an append or its answer was lost.
+        /// The follower's log is known to match this leader's up to here, durable or not. From this
+        /// the leader finds out whether an append or its answer was lost.
         verified: Index,
         /// Whether the follower is healthy enough to lead.
         health: Health,
@@ -134,7 +134,7 @@ pub enum Body {
     SnapshotAck {
         /// The transfer.
         id: TransferId,
-        /// The highest index that is durable and verified, as in `AppendAccepted`.
+        /// The highest index that is durable and matches the leader's log, as in `AppendAccepted`.
         matched: Index,
     },
 }
@@ -161,8 +161,8 @@ impl Body {
         }
     }
 
-    /// Whether the transport must not queue the message behind appends. True for heartbeats and
-    /// elections, which are small and urgent.
+    /// Whether the transport must not queue the message behind appends. True for all messages
+    /// except appends and their answers.
     pub fn is_urgent(&self) -> bool {
         !matches!(
             self,

@@ -1,4 +1,4 @@
-//! Requests to renew leases, or to return how long they last, as members send them to the leader.
+//! Requests that members send to the leader, to renew a lease or to get its remaining TTL.
 //!
 //! Only the leader measures the time of leases. Other members pass the requests of their clients on
 //! to it, many in one message.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_core::Index;
 
-/// A request to renew a lease, or to return how long it lasts.
+/// A request to renew a lease, or to get its remaining TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRequest {
     /// The lease.

@@ -74,13 +74,13 @@ const GOAL: f64 = 500.0;
 /// The arguments of `sim bench`.
 #[derive(Debug, clap::Args)]
 pub struct BenchArgs {
-    /// The number of seeds of five simulated minutes for each line.
+    /// The number of seeds for each measurement. Each seed runs for five simulated minutes.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
 }
 
 impl BenchArgs {
-    /// Measures the speed, and prints it.
+    /// Measures the speed, and prints it. Returns `true` (success) even if the goal is missed.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! The requests of clients, and their outcomes.
 //!
-//! Each write carries a unique number, its [`Tag`], by which the checks find it in entries and
-//! values.
+//! Each put, deletion and transaction carries a unique number, its [`Tag`], by which the checks
+//! find it in entries and values.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ use crate::rng::Rng;
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
-    /// A write. [`tag_of`] finds its [`Tag`]. Compactions and alarms have none.
+    /// A write. [`tag_of`] finds its [`Tag`]. Only puts, deletions and transactions have one.
     Write(Operation),
     /// A linearizable read.
     Read(RangeRequest),
@@ -168,7 +168,7 @@ impl fmt::Display for Outcome {
 /// so no two clients have the same tag.
 const MAX_CLIENTS: u64 = 1_000;
 
-/// The number of ids of leases. There are few, so that leases with the same id follow each other.
+/// The number of lease ids. There are few, so that new leases often reuse the id of an old one.
 pub(crate) const LEASES: u64 = 3;
 
 /// The longest TTL of a lease, in seconds.
@@ -376,8 +376,8 @@ impl Generator {
     }
 }
 
-/// The prefix of the end of a range that covers all later keys. It sorts after all keys of
-/// clients.
+/// A key that sorts after all keys of clients. `Tag::delete_from` appends the tag to it, and uses
+/// the result as the end of its range.
 pub(crate) const AFTER_ALL_KEYS: &[u8] = b"k~";
 
 /// The unique number of a write.
@@ -398,8 +398,8 @@ impl Tag {
         PutRequest::of(key, value)
     }
 
-    /// A deletion of one key. It is written as a range that ends at the key, a zero byte and the
-    /// tag. No other key is in that range.
+    /// A deletion of one key. It is written as the range from `key` to `key + "\0" + tag`, so that
+    /// the request carries the tag. No other key is in that range.
     pub(crate) fn delete(self, key: &Bytes) -> DeleteRangeRequest {
         let mut end = key.to_vec();
         end.push(0);

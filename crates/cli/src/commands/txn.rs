@@ -70,7 +70,7 @@ pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
     print_response(&Response::Txn(response.0), settings.output)
 }
 
-/// The requests by name. They may be abbreviated.
+/// The commands that a request in a script may begin with. A prefix of the name is enough.
 const OPERATIONS: [&str; 3] = ["put", "get", "del"];
 
 /// Reads a whole script. `announce` is called with the heading of each part before it is read, for

@@ -106,7 +106,7 @@ pub enum MemberAction {
     Removed,
     /// Its URLs were replaced.
     Updated,
-    /// It got a vote.
+    /// It was promoted from learner to voter.
     Promoted,
 }
 
@@ -115,14 +115,14 @@ pub enum MemberAction {
 pub struct Alarms {
     /// The header of the response. `None` if there were several responses.
     pub header: Option<PbResponseHeader>,
-    /// The member and the number of each alarm.
+    /// The member id and the type (an `AlarmType` as a number) of each alarm.
     pub raised: Vec<(u64, i32)>,
     /// The response in protobuf, for `--write-out=protobuf`.
     pub protobuf: Vec<u8>,
 }
 
 impl Alarms {
-    /// The name of an alarm, or its number if it has no name.
+    /// The name of an alarm type, or its number if it has no name.
     pub fn name(number: i32) -> String {
         match AlarmType::try_from(number) {
             Ok(AlarmType::Nospace) => "NOSPACE".to_owned(),
@@ -133,7 +133,7 @@ impl Alarms {
     }
 }
 
-/// How long a lease lasts.
+/// The remaining TTL of a lease, for `lease timetolive`.
 #[derive(Clone, Debug)]
 pub struct LeaseTime {
     /// The response.
@@ -163,7 +163,8 @@ pub struct LeaderMove {
 }
 
 impl Output {
-    /// Refuses the format that supports only lists, before anything is changed or waited for.
+    /// Refuses the format `table`. A command that cannot print a table calls this first, so that it
+    /// fails before it changes anything or waits.
     ///
     /// # Errors
     /// The format is `table`.
@@ -174,7 +175,8 @@ impl Output {
         }
     }
 
-    /// Refuses the formats that do not support a change, before it is made.
+    /// Refuses the formats that cannot print the result of a membership change or a leader
+    /// transfer. A command calls this before it sends its request.
     ///
     /// # Errors
     /// The format is `fields` or `table`.

@@ -16,7 +16,7 @@
 //! | `connection` | client connections, buffered writes, limits on pings |
 //! | `router` | the service or page for each path |
 //! | `admission` | limits on open requests, checked before a message is read |
-//! | `go_grpc` | checks of gRPC heads, and error texts, as in Go's gRPC |
+//! | `go_grpc` | checks of gRPC request headers, and error texts, as in Go's gRPC |
 //! | `service` | the gRPC services |
 //! | `convert` | from answers of the store to etcd's messages |
 //! | `status` | from errors to gRPC status codes |
@@ -72,7 +72,7 @@ const CLUSTER_VERSION: &str = "3.6";
 pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The pause between two calls of [`Metrics::upkeep`].
-const UPKEEP: Duration = Duration::from_secs(5);
+const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of connections on the sockets for metrics.
 const METRICS_CONNECTIONS: usize = 64;
 
@@ -101,7 +101,8 @@ pub enum ServeError {
 }
 
 impl Server {
-    /// Serves a node on listening sockets. `metrics` should also be the observer of the node.
+    /// Serves a node on listening sockets. Pass the same `metrics` to `observer` of the node's
+    /// builder, so that they also record the node's events.
     ///
     /// # Errors
     ///
@@ -192,7 +193,7 @@ impl Server {
 
 async fn keep_metrics_small(metrics: Arc<Metrics>) {
     loop {
-        tokio::time::sleep(UPKEEP).await;
+        tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
         metrics.upkeep();
     }
 }

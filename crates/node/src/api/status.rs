@@ -46,8 +46,8 @@ pub fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("the request was not sent whole in time; send it again")
 }
 
-/// The status for a login, since there are no users. After it, clients that have a name and a
-/// password continue without them.
+/// The status for `Authenticate`: Balsa has no authentication. A client that gets this status
+/// continues without its user name and password.
 pub fn no_auth() -> Status {
     Status::failed_precondition("etcdserver: authentication is not enabled")
 }

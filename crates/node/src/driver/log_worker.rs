@@ -1,14 +1,14 @@
 //! The log worker: performs the writes to the log, in order.
 //!
-//! A run performs all writes in the inbox as one group with one sync, and reports the last one. The
-//! installation of a snapshot ends the group (docs/rules.md, rule 9): the writes before it are
-//! synced, the snapshot becomes the newest one, and the log is reset to begin after it. That is
-//! quick, since the apply worker replaces the state later. If the node crashes in between,
-//! [`recovery`](super::recovery) completes the installation.
+//! A run performs all writes in the inbox as one group with one sync, and reports the sequence
+//! number of the last write as persisted. The installation of a snapshot ends the group
+//! (docs/rules.md, rule 9): the writes before it are synced, the snapshot becomes the newest one,
+//! and the log is reset to begin after it. That is quick, since the apply worker replaces the state
+//! later. If the node crashes in between, [`recovery`](super::recovery) completes the installation.
 //!
 //! The worker also counts the bytes of entries that were written since the state was last made
 //! durable. Above a limit it asks the apply worker to make the state durable. The apply worker
-//! answers with a new purge bound.
+//! answers with a new purge bound: the index up to which entries may be deleted from the log.
 
 use std::sync::Arc;
 
@@ -40,15 +40,15 @@ pub struct LogWorker {
     /// record, damage to the end of the log would not be detected. True at a start, since the last
     /// process may have ended without the record.
     is_end_unrecorded: bool,
-    /// The log store knows that the entries up to here are committed.
-    noted: Index,
+    /// The last commit index that was passed to [`LogStore::note_committed`].
+    noted_commit: Index,
     #[cfg(feature = "planted-bugs")]
     planted: Option<super::Bug>,
 }
 
 impl LogWorker {
-    /// A worker for a store that was just opened. `purge_bound` is what state and
-    /// snapshots allow at the start, `unflushed_limit` is
+    /// A worker for a store that was just opened. `purge_bound` says how far the log may be purged
+    /// at the start. `unflushed_limit` is
     /// [`DriverLimits::unflushed_bytes`](super::DriverLimits::unflushed_bytes).
     pub fn new(
         store: Box<dyn LogStore>,
@@ -66,7 +66,7 @@ impl LogWorker {
             unflushed_limit,
             is_flush_requested: false,
             is_end_unrecorded: true,
-            noted: Index::ZERO,
+            noted_commit: Index::ZERO,
             #[cfg(feature = "planted-bugs")]
             planted: None,
         }
@@ -86,7 +86,7 @@ impl LogWorker {
 
     /// Whether [`LogWorker::idle`] would do something.
     pub fn has_idle_work(&self, inbox: &LogInbox) -> bool {
-        let is_needed = self.is_end_unrecorded || inbox.committed > self.noted;
+        let is_needed = self.is_end_unrecorded || inbox.committed > self.noted_commit;
         is_needed && !self.has_failed && !self.has_work(inbox)
     }
 
@@ -195,11 +195,11 @@ impl LogWorker {
     /// Passes the commit index to the log store. So the next start knows it before there is a
     /// leader.
     fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
-        if inbox.committed <= self.noted {
+        if inbox.committed <= self.noted_commit {
             return Ok(());
         }
-        self.noted = inbox.committed;
-        self.store.note_committed(self.noted).map_err(|error| self.fail(error))
+        self.noted_commit = inbox.committed;
+        self.store.note_committed(self.noted_commit).map_err(|error| self.fail(error))
     }
 
     fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {

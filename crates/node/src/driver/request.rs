@@ -44,7 +44,8 @@ pub enum RequestBody {
     Read,
     /// Change the membership. Only the leader accepts this.
     ChangeMembership(Change),
-    /// Transfer the leadership, to a given voter or to the best one. Only the leader accepts this.
+    /// Transfer the leadership to this voter. With `None`, the leader chooses the reachable voter
+    /// that has applied the most entries. Only the leader accepts this.
     TransferLeadership(Option<NodeId>),
 }
 
@@ -87,7 +88,7 @@ pub enum Done<R> {
     Transferred(NodeId),
 }
 
-/// Why a request failed, sorted by what the caller must do.
+/// Why a request failed. The variant tells the caller whether a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The request was not performed and never will be. The client may send it again.

@@ -40,7 +40,7 @@ use crate::runtime::NodeRuntime;
 const HASH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The same before a start, which must not wait long for a member that hangs.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a member may take to apply what the one that asks has applied.
+/// How long a member that is asked for a hash waits to reach the applied index in the request.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When the data of the members are compared. Each comparison reads all data on all members, so the
@@ -53,13 +53,13 @@ pub struct CorruptionChecks {
     pub interval: Option<Duration>,
     /// How often this member checks, while it leads, whether the history was compacted. If so, it
     /// compares all members.
-    pub compaction_interval: Option<Duration>,
+    pub compaction_check_interval: Option<Duration>,
 }
 
 impl CorruptionChecks {
     /// Runs the checks of a node that has started.
     pub fn run(self, client: &Client) {
-        let checks = [(self.interval, false), (self.compaction_interval, true)];
+        let checks = [(self.interval, false), (self.compaction_check_interval, true)];
         for (interval, is_for_compactions) in checks {
             if let Some(interval) = interval {
                 let check = check_regularly(client.clone(), interval, is_for_compactions);
@@ -158,7 +158,8 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     };
-    // If the revision does not exist here, writes are lost. Then the hash differs too.
+    // If this member has applied the entry but is at a lower revision, it has lost writes. It then
+    // hashes what it has, and the hash differs.
     let revision = request.revision.min(view.revision());
     let HashKv { hash, compact_revision, .. } = client.hash_view(view, revision).await?;
     Ok(DataHash { hash, compact_revision })

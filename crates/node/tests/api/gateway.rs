@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::support::{Served, TIMEOUT, ask, assert_line, put, until};
+use super::support::{Served, TIMEOUT, assert_line, put, send_http, until};
 
 /// Sends JSON with additional headers. Returns the HTTP status and the JSON of the answer.
 async fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, Value) {
@@ -17,7 +17,7 @@ async fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, V
         "POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
          Content-Length: {length}\r\n\r\n{body}"
     );
-    let (head, body) = ask(served.address, &request).await;
+    let (head, body) = send_http(served.address, &request).await;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.expect("a status"), serde_json::from_str(&body).expect("the answer is JSON"))
 }
@@ -140,7 +140,7 @@ async fn slow_requests_end() {
     let served = Served::with(Options { sending_timeout, ..Options::default() }).await;
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 9\r\n\r\n{";
-    let (head, _) = ask(served.address, request).await;
+    let (head, _) = send_http(served.address, request).await;
     assert!(head.starts_with("HTTP/1.1 504 Gateway Timeout"), "{head}");
     let served = Served::without_leader().await;
     let body = r#"{"key":"YQ=="}"#;
@@ -178,7 +178,7 @@ async fn only_allowed_hosts_and_origins_are_served() {
     .await;
     let send = async |request: &str, headers: &str| {
         let request = format!("{request} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n\r\n");
-        ask(served.address, &request).await.0
+        send_http(served.address, &request).await.0
     };
     for request in ["GET /health", "POST /v3/maintenance/status", "OPTIONS /v3/kv/put"] {
         let head = send(request, "Host: node:2379").await;
@@ -204,7 +204,7 @@ async fn the_gateway_can_be_switched_off() {
     let served = Served::with(Options { has_gateway: false, ..Options::default() }).await;
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 2\r\n\r\n{}";
-    let (head, body) = ask(served.address, request).await;
+    let (head, body) = send_http(served.address, request).await;
     assert!(head.starts_with("HTTP/1.1 404 Not Found"), "{head}");
     assert_eq!(body, "404 page not found\n");
 }

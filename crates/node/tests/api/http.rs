@@ -1,6 +1,6 @@
 //! Tests of the pages that a node serves over plain HTTP: health, version and metrics.
 
-use super::support::{Served, ask, assert_line, get, put};
+use super::support::{Served, assert_line, get, put, send_http};
 
 #[tokio::test]
 async fn a_healthy_node_passes_all_health_checks() {
@@ -80,7 +80,7 @@ async fn metrics_are_served_over_http_1_0_on_both_sockets() {
     kv.range(get("a")).await.expect("it is read");
     kv.range(get("")).await.expect_err("no key");
     for address in [served.address, served.metrics] {
-        let (head, text) = ask(address, "GET /metrics HTTP/1.0\r\n\r\n").await;
+        let (head, text) = send_http(address, "GET /metrics HTTP/1.0\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.0 200 OK"), "{head}");
         assert!(head.contains("Content-Type: text/plain; version=0.0.4"), "{head}");
         let service = "grpc_service=\"etcdserverpb.KV\"";
@@ -120,11 +120,11 @@ async fn other_paths_and_methods_are_refused() {
         let post = format!(
             "POST {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
         );
-        let (head, body) = ask(served.address, &post).await;
+        let (head, body) = send_http(served.address, &post).await;
         assert!(head.starts_with("HTTP/1.1 405 Method Not Allowed"), "{path}: {head}");
         assert!(head.contains("Allow: GET"), "{path}: {head}");
         assert_eq!(body, "Method Not Allowed\n");
     }
-    let (head, _) = ask(served.metrics, "GET /version HTTP/1.0\r\n\r\n").await;
+    let (head, _) = send_http(served.metrics, "GET /version HTTP/1.0\r\n\r\n").await;
     assert!(head.starts_with("HTTP/1.0 404 Not Found"), "that socket is for metrics: {head}");
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 use wire::request_op::Request as Op;
 
-use super::support::{Served, TIMEOUT, ask, assert_line, get, op, put, until};
+use super::support::{Served, TIMEOUT, assert_line, get, op, put, send_http, until};
 
 fn small_limits() -> Options {
     Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
@@ -74,7 +74,7 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
     second.put(put("a", "2")).await.expect("below the limit");
     let address = served.address;
     let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
-    let third = tokio::spawn(async move { ask(address, page).await });
+    let third = tokio::spawn(async move { send_http(address, page).await });
     for _ in 0..50 {
         first.put(put("a", "3")).await.expect("it is connected");
     }
@@ -121,7 +121,7 @@ async fn a_call_ends_at_the_timeout_that_its_client_gave() {
     let message = "\0\0\0\0\x03\x0a\x01a";
     // The timeout is 50 ms.
     let request = call("/etcdserverpb.KV/Put", "grpc-timeout: 50m\r\n", 8, message);
-    let (head, _) = ask(served.address, &request).await;
+    let (head, _) = send_http(served.address, &request).await;
     assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
     assert!(head.contains("context%20deadline%20exceeded"), "{head}");
     until("the request is no longer open", async || {
@@ -134,7 +134,7 @@ async fn a_call_ends_at_the_timeout_that_its_client_gave() {
 async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     let sending_timeout = Duration::from_millis(50);
     let served = Served::with(Options { sending_timeout, ..Options::default() }).await;
-    let (head, _) = ask(served.address, &call("/etcdserverpb.KV/Put", "", 8, "\0\0\0")).await;
+    let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Put", "", 8, "\0\0\0")).await;
     assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
     let text = served.metrics_text().await;
     assert_line(&text, "balsa_open_requests 0");
@@ -150,7 +150,7 @@ async fn calls_beyond_the_limit_are_refused_before_their_body_arrives() {
     let one_open = "\nbalsa_open_requests 1\n";
     until("the call is open", async || served.metrics_text().await.contains(one_open)).await;
     // The client never sends the body; the node refuses the call without it.
-    let (head, _) = ask(served.address, &call("/etcdserverpb.KV/Range", "", 8, "")).await;
+    let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Range", "", 8, "")).await;
     assert!(head.contains("\r\nGrpc-Status: 2\r\n"), "{head}");
     assert!(head.contains("etcdserver:%20too%20many%20requests"), "{head}");
     let mut maintenance = MaintenanceClient::new(served.channel().await);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
-use super::support::{ask, own_ip, until};
+use super::support::{own_ip, send_http, until};
 
 /// A command that starts the binary, without the `ETCD_` variables of this process.
 pub fn balsa() -> Command {
@@ -92,7 +92,7 @@ impl Running {
 
     /// Requests a page. Returns the head and the body of the answer.
     pub async fn page(&self, path: &str) -> (String, String) {
-        ask(self.client(), &format!("GET {path} HTTP/1.0\r\n\r\n")).await
+        send_http(self.client(), &format!("GET {path} HTTP/1.0\r\n\r\n")).await
     }
 
     /// Whether the address for clients accepts connections.

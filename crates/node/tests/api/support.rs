@@ -135,13 +135,16 @@ impl Served {
 
     /// Asks for a page over HTTP/1.1: the head and the body of the answer.
     pub async fn page(&self, path: &str) -> (String, String) {
-        ask(self.address, &format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"))
-            .await
+        send_http(
+            self.address,
+            &format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"),
+        )
+        .await
     }
 
     /// The metrics.
     pub async fn metrics_text(&self) -> String {
-        ask(self.metrics, "GET /metrics HTTP/1.0\r\n\r\n").await.1
+        send_http(self.metrics, "GET /metrics HTTP/1.0\r\n\r\n").await.1
     }
 }
 
@@ -155,8 +158,9 @@ fn founder_of_three(mut builder: NodeBuilder, ip: IpAddr, member: usize) -> Node
     builder.name(name).listen_peer(SocketAddr::from((ip, port)))
 }
 
-/// Sends bytes and reads until the other side closes: head and body.
-pub async fn ask(address: SocketAddr, request: &str) -> (String, String) {
+/// Sends an HTTP request and reads until the server closes the connection. Returns the head and the
+/// body of the response.
+pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(request.as_bytes()).await?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::durability::preload;
+use super::durability::preload_sync_hooks;
 use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster};
 
 /// How many leaders are killed in one test, and how many are stopped in another.
@@ -12,7 +12,7 @@ const KILLS: usize = 50;
 const STOPS: usize = 10;
 
 /// How many leaders are paused, and how many are cut off.
-const LOSSES: usize = 3;
+const PAUSES_AND_CUTS: usize = 3;
 
 /// How long a client waits for one write.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -24,7 +24,7 @@ const MEDIAN_AFTER_KILL: Duration = Duration::from_millis(200);
 /// Limits for the longest time without a write after a normal stop, after the leader is paused
 /// or cut off, and when its disk hangs.
 const MAX_AFTER_STOP: Duration = Duration::from_millis(100);
-const MAX_AFTER_LOSS: Duration = Duration::from_secs(2);
+const MAX_AFTER_PAUSE_OR_CUT: Duration = Duration::from_secs(2);
 const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
 /// For how long a follower cannot connect to the leader.
@@ -104,7 +104,7 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
     let (mut cluster, load) = start_with_load(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let mut gaps = Vec::new();
-    for _ in 0..LOSSES {
+    for _ in 0..PAUSES_AND_CUTS {
         let leader = cluster.wait_leader().await;
         let began = Instant::now();
         cluster.process(leader).pause().expect("it can be paused");
@@ -125,7 +125,7 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
     let record = load.stop().await;
     cluster.verify(&record).await;
     let longest = gaps.into_iter().max().expect("there are some");
-    assert!(longest < MAX_AFTER_LOSS, "the longest time without a write is {longest:?}");
+    assert!(longest < MAX_AFTER_PAUSE_OR_CUT, "the longest time without a write is {longest:?}");
 }
 
 /// A follower cannot connect to the leader, but the leader still reaches the follower. There
@@ -158,7 +158,7 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
     let hanging = TempDir::with_prefix("balsa-hanging-").expect("a temporary folder");
-    let env = [preload(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
+    let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);
     load.wait_for_writes(1_000).await;

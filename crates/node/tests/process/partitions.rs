@@ -11,12 +11,12 @@ use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster};
 /// plus an election timeout.
 const MAX_REFUSAL_TIME: Duration = Duration::from_secs(8);
 
-/// The longest time until all nodes have the same data after the partition.
+/// The longest time until all nodes have the same data after the partition has healed.
 const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 
 /// The leader and one follower are separated from the other three nodes. They must serve
-/// serializable reads and refuse all requests that need a majority. After the partition, all
-/// nodes must have the same data within seconds.
+/// serializable reads and refuse all requests that need a majority. When the partition has healed,
+/// all nodes must have the same data within seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_serves_only_serializable_reads() {
     let mut cluster = TestCluster::start(5, &[]).await;

@@ -1,4 +1,4 @@
-//! The file `current`, which names the database that is the state.
+//! The file `current`, which names the RocksDB database that holds the state machine's data.
 //!
 //! It has 28 bytes, all numbers little-endian:
 //!
@@ -6,7 +6,7 @@
 //!    0  magic       8 bytes  "BALSACUR"
 //!    8  format      u32      1
 //!   12  database    u64      the number in the name of the folder of the database
-//!   20  installing  u32      1 until the installation is finished, otherwise 0
+//!   20  installing  u32      1 while a snapshot is being installed, otherwise 0
 //!   24  checksum    u32      CRC-32C of all bytes before it
 //! ```
 //!

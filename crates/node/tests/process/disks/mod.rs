@@ -15,7 +15,7 @@ use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use tempfile::TempDir;
 use tonic::Code;
 
-use super::durability::preload;
+use super::durability::preload_sync_hooks;
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
 use small::SmallDisk;
 
@@ -132,7 +132,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_ends_the_node() {
     let failing = TempDir::with_prefix("balsa-failing-").expect("a temporary folder");
-    let env = [preload(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
+    let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start("failing", &cluster.endpoints(), 8);
     load.wait_for_writes(1_000).await;

@@ -76,7 +76,7 @@ async fn without_syncs_a_power_loss_is_noticed() {
 /// Writes to the leader of three nodes, one value after the other. Returns the times, sorted.
 async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
     let delay = SYNC_DELAY.as_millis().to_string();
-    let env = [preload(), ("SYNC_DELAY_MS", delay.into())];
+    let env = [preload_sync_hooks(), ("SYNC_DELAY_MS", delay.into())];
     let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
@@ -98,7 +98,7 @@ async fn lose_power_under_load(
     journals: &Path,
     more_env: &[(&str, OsString)],
 ) -> (TestCluster, Record, Loss) {
-    let env = [preload(), ("SYNC_JOURNAL", journals.as_os_str().to_owned())];
+    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
     load.wait_for_writes(5_000).await;
@@ -109,7 +109,7 @@ async fn lose_power_under_load(
 }
 
 /// The environment variable that loads the library `syncs.c`.
-pub fn preload() -> (&'static str, OsString) {
+pub fn preload_sync_hooks() -> (&'static str, OsString) {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
     let library = LIBRARY.get_or_init(|| library("tests/process/durability/syncs.c"));
     ("LD_PRELOAD", library.clone().into_os_string())

@@ -35,13 +35,20 @@ struct Shared {
     acknowledged: AtomicUsize,
     failed: AtomicUsize,
     nodes: Mutex<Vec<Connection>>,
-    /// The number of the current list in `nodes`, and for each client the number of the list that
-    /// it has used last.
-    versions: Mutex<(usize, Vec<usize>)>,
+    versions: Mutex<NodeListVersions>,
     /// The times at which writes were acknowledged, in order.
     times: Mutex<Vec<Instant>>,
     /// The errors of the failed writes.
     failures: Mutex<Vec<String>>,
+}
+
+/// Tells [`Load::move_to`] when all clients have switched to a new list of nodes.
+#[derive(Default)]
+struct NodeListVersions {
+    /// Increases each time the list is replaced.
+    current: usize,
+    /// For each client, the version that it used for its latest write.
+    used: Vec<usize>,
 }
 
 impl Shared {
@@ -58,7 +65,7 @@ impl Shared {
     /// The connection that a client must use for its next write.
     fn connection(&self, client: usize, node: usize) -> Connection {
         let mut versions = lock(&self.versions);
-        versions.1[client] = versions.0;
+        versions.used[client] = versions.current;
         let nodes = lock(&self.nodes);
         nodes[node % nodes.len()].clone()
     }
@@ -84,7 +91,7 @@ impl Load {
     ) -> Self {
         let shared = Arc::new(Shared {
             nodes: Mutex::new(connections(endpoints)),
-            versions: Mutex::new((0, vec![0; clients])),
+            versions: Mutex::new(NodeListVersions { current: 0, used: vec![0; clients] }),
             ..Shared::default()
         });
         let mut running = JoinSet::new();
@@ -130,11 +137,11 @@ impl Load {
         *lock(&self.shared.nodes) = connections(endpoints);
         let version = {
             let mut versions = lock(&self.shared.versions);
-            versions.0 += 1;
-            versions.0
+            versions.current += 1;
+            versions.current
         };
         let began = Instant::now();
-        while lock(&self.shared.versions).1.iter().any(|seen| *seen < version) {
+        while lock(&self.shared.versions).used.iter().any(|seen| *seen < version) {
             assert!(began.elapsed() < STEP_TIMEOUT, "a client does not finish its write");
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -314,15 +314,18 @@ fn corruption_checks(values: &Values) -> Result<CorruptionChecks, FlagError> {
         None => values.switch(older_flag),
     };
     let name = "compact-hash-check-time";
-    let compaction_interval = values.time(name)?;
-    if compaction_interval.is_zero() {
+    let compaction_check_interval = values.time(name)?;
+    if compaction_check_interval.is_zero() {
         return Err(FlagError::invalid(name, values.text(name), "it must be greater than 0"));
     }
     Ok(CorruptionChecks {
         at_start: is_on("InitialCorruptCheck", "experimental-initial-corrupt-check")?,
         interval: Some(values.time("corrupt-check-time")?).filter(|interval| !interval.is_zero()),
-        compaction_interval: is_on("CompactHashCheck", "experimental-compact-hash-check-enabled")?
-            .then_some(compaction_interval),
+        compaction_check_interval: is_on(
+            "CompactHashCheck",
+            "experimental-compact-hash-check-enabled",
+        )?
+        .then_some(compaction_check_interval),
     })
 }
 
@@ -495,7 +498,7 @@ mod tests {
         let all = CorruptionChecks {
             at_start: true,
             interval: Some(second),
-            compaction_interval: Some(minute),
+            compaction_check_interval: Some(minute),
         };
         let interval = ("corrupt-check-time", "1s");
         let gates = ("feature-gates", "InitialCorruptCheck=true,CompactHashCheck=1");
