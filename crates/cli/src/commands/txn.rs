@@ -136,7 +136,7 @@ fn operation(line: &str) -> Result<TxnOp, Failure> {
         )
     };
     let name = words[0].to_string_lossy().into_owned();
-    match OPERATIONS.iter().find(|operation| operation.starts_with(&name)) {
+    match OPERATIONS.iter().find(|operation| !name.is_empty() && operation.starts_with(&name)) {
         Some(&"put") => {
             let args = PutArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
             // Standard input has the script, not a value.
@@ -352,6 +352,7 @@ mod tests {
         for line in ["p a b", "g a", "de a", "put -- -a -b"] {
             assert!(operation(line).is_ok(), "{line}");
         }
+        assert!(operation("\"\" a b").is_err(), "the empty word abbreviates nothing");
     }
 
     fn message(line: &str) -> String {
