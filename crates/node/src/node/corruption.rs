@@ -137,7 +137,11 @@ pub async fn check_before_start(
         return Err(StartError::Inconsistent { member, revision });
     }
     let (members, compared) = (hashes.len(), hashes.values().flatten().count());
-    tracing::info!(members, compared, "initial corruption checking passed; no corruption");
+    if compared > 1 {
+        tracing::info!(members, compared, "initial corruption checking passed; no corruption");
+    } else {
+        tracing::warn!(members, "initial corruption check skipped: no member could be compared");
+    }
     Ok(())
 }
 
