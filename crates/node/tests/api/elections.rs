@@ -4,11 +4,11 @@ use proto::v3electionpb as wire;
 use proto::v3electionpb::election_client::ElectionClient;
 use tonic::transport::Channel;
 
-use super::support::Served;
+use super::support::TestServer;
 
 /// Starts a node on which a client is elected under the name `e`, with a lease of its own.
-async fn elected() -> (Served, ElectionClient<Channel>, wire::LeaderKey) {
-    let served = Served::start().await;
+async fn elected() -> (TestServer, ElectionClient<Channel>, wire::LeaderKey) {
+    let served = TestServer::start().await;
     let mut client = ElectionClient::new(served.channel().await);
     let request = wire::CampaignRequest { name: "e".into(), lease: 0, value: "1".into() };
     let answer = client.campaign(request).await.expect("nobody else is elected").into_inner();

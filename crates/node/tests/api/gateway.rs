@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::support::{Served, TIMEOUT, assert_line, put, send_http, until};
+use super::support::{TIMEOUT, TestServer, assert_line, put, send_http, until};
 
 /// Sends JSON with additional headers. Returns the HTTP status and the JSON of the answer.
-async fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, Value) {
+async fn post(served: &TestServer, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let length = body.len();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
@@ -24,7 +24,7 @@ async fn post(served: &Served, path: &str, headers: &str, body: &str) -> (u16, V
 
 #[tokio::test]
 async fn keys_are_written_and_read_as_json() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let (status, answer) =
         post(&served, "/v3/kv/put", "", r#"{"key":"YQ==","value":"Yg=="}"#).await;
     assert_eq!((status, &answer["header"]["revision"]), (200, &json!("2")));
@@ -43,7 +43,7 @@ async fn keys_are_written_and_read_as_json() {
 /// The monitor of a web page uses these paths.
 #[tokio::test]
 async fn members_and_prefixes_are_described_as_json() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     served.kv().await.put(put("a/b", "1")).await.expect("it is written");
     let (status, answer) = post(&served, "/balsa/v1/monitor/members", "", "{}").await;
     let member = &answer["members"][0];
@@ -56,7 +56,7 @@ async fn members_and_prefixes_are_described_as_json() {
 
 #[tokio::test]
 async fn a_method_that_is_not_served_is_unimplemented() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let (status, answer) = post(&served, "/v3/maintenance/hash", "", "{}").await;
     assert_eq!((status, &answer["code"]), (501, &json!(12)));
 }
@@ -67,7 +67,7 @@ const LARGE_BYTES: usize = 20 << 20;
 #[tokio::test]
 async fn a_large_answer_is_complete_and_is_counted_as_unread_until_the_client_reads_it() {
     let request_bytes = 30 << 20;
-    let served = Served::with(Options { request_bytes, ..Options::default() }).await;
+    let served = TestServer::with(Options { request_bytes, ..Options::default() }).await;
     let mut large = put("a", "");
     large.value = vec![7; LARGE_BYTES].into();
     served.kv().await.put(large).await.expect("it is small enough");
@@ -99,7 +99,7 @@ async fn a_large_answer_is_complete_and_is_counted_as_unread_until_the_client_re
 
 #[tokio::test]
 async fn large_requests_are_refused_by_size() {
-    let served = Served::with(Options { request_bytes: 1000, ..Options::default() }).await;
+    let served = TestServer::with(Options { request_bytes: 1000, ..Options::default() }).await;
     let of_size =
         |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));
     let (status, _) = post(&served, "/v3/kv/put", "", &of_size(900)).await;
@@ -117,7 +117,7 @@ async fn large_requests_are_refused_by_size() {
 
 #[tokio::test]
 async fn the_bytes_of_an_incomplete_request_count_towards_the_limit() {
-    let served = Served::with(Options { open_bytes: 50_000, ..Options::default() }).await;
+    let served = TestServer::with(Options { open_bytes: 50_000, ..Options::default() }).await;
     let half = format!(r#"{{"key":"YQ==","value":"{}"#, "AAAA".repeat(10_000));
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 90000\r\n\r\n";
     let mut first = TcpStream::connect(served.address).await.expect("it listens");
@@ -137,12 +137,12 @@ async fn the_bytes_of_an_incomplete_request_count_towards_the_limit() {
 #[tokio::test]
 async fn slow_requests_end() {
     let sending_timeout = Duration::from_millis(50);
-    let served = Served::with(Options { sending_timeout, ..Options::default() }).await;
+    let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 9\r\n\r\n{";
     let (head, _) = send_http(served.address, request).await;
     assert!(head.starts_with("HTTP/1.1 504 Gateway Timeout"), "{head}");
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let body = r#"{"key":"YQ=="}"#;
     let (status, answer) = post(&served, "/v3/kv/put", "Grpc-Timeout: 50m\r\n", body).await;
     let expected = json!({ "code": 4, "message": "context deadline exceeded" });
@@ -151,7 +151,7 @@ async fn slow_requests_end() {
 
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let mut stream = TcpStream::connect(served.address).await.expect("it listens");
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 14\r\n\r\n\
                    {\"key\":\"YQ==\"}";
@@ -170,7 +170,7 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
 
 #[tokio::test]
 async fn only_allowed_hosts_and_origins_are_served() {
-    let served = Served::with(Options {
+    let served = TestServer::with(Options {
         allowed_hosts: vec!["node".to_owned()],
         allowed_origins: vec!["http://page:80".to_owned()],
         ..Options::default()
@@ -201,7 +201,7 @@ async fn only_allowed_hosts_and_origins_are_served() {
 
 #[tokio::test]
 async fn the_gateway_can_be_switched_off() {
-    let served = Served::with(Options { has_gateway: false, ..Options::default() }).await;
+    let served = TestServer::with(Options { has_gateway: false, ..Options::default() }).await;
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 2\r\n\r\n{}";
     let (head, body) = send_http(served.address, request).await;

@@ -9,11 +9,11 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_reflection::pb::v1 as reflection;
 use wire::request_op::Request as Op;
 
-use super::support::{Served, assert_line, get, op, put};
+use super::support::{TestServer, assert_line, get, op, put};
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let answer = kv.put(put("a", "1")).await.expect("it is written").into_inner();
     let header = answer.header.expect("it has a header");
@@ -51,7 +51,7 @@ async fn keys_are_written_read_and_deleted() {
 
 #[tokio::test]
 async fn a_transaction_is_answered_step_by_step() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let is_new = wire::Compare {
         key: "a".into(),
@@ -86,7 +86,7 @@ async fn a_transaction_is_answered_step_by_step() {
 
 #[tokio::test]
 async fn old_revisions_are_compacted() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     for value in ["1", "2", "3"] {
         kv.put(put("a", value)).await.expect("it is written");
@@ -107,7 +107,7 @@ async fn old_revisions_are_compacted() {
 
 #[tokio::test]
 async fn wrong_requests_get_the_errors_of_etcd() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let mut refused = Vec::new();
     refused.push((kv.range(get("")).await.expect_err("no key"), "key is not provided"));
@@ -136,7 +136,7 @@ async fn wrong_requests_get_the_errors_of_etcd() {
 
 #[tokio::test]
 async fn the_maintenance_service_reports_status_hash_and_alarms() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     served.client.put("a", "1").await.expect("it is written");
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let status = maintenance.status(wire::StatusRequest {}).await.expect("it answers").into_inner();
@@ -156,7 +156,7 @@ async fn the_maintenance_service_reports_status_hash_and_alarms() {
 
 #[tokio::test]
 async fn alarms_are_activated_listed_and_deactivated() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let mut ask = async |action: i32, alarm: i32, member_id: u64| {
@@ -213,7 +213,7 @@ async fn alarms_are_activated_listed_and_deactivated() {
 
 #[tokio::test]
 async fn members_are_listed_with_a_header_without_revision() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut cluster = ClusterClient::new(served.channel().await);
     for linearizable in [false, true] {
         let request = wire::MemberListRequest { linearizable };
@@ -228,7 +228,7 @@ async fn members_are_listed_with_a_header_without_revision() {
 
 #[tokio::test]
 async fn the_answer_to_defragment_has_no_header() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let done = maintenance.defragment(wire::DefragmentRequest {}).await.expect("it is done");
     assert_eq!(done.into_inner().header, None);
@@ -236,7 +236,7 @@ async fn the_answer_to_defragment_has_no_header() {
 
 #[tokio::test]
 async fn services_that_do_not_exist_yet_answer_unimplemented() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let refused =
         maintenance.snapshot(wire::SnapshotRequest {}).await.expect_err("it is not built");
@@ -246,7 +246,7 @@ async fn services_that_do_not_exist_yet_answer_unimplemented() {
 
 #[tokio::test]
 async fn without_a_leader_only_serializable_reads_and_status_are_served() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let mut kv = served.kv().await;
     let mut with_leader_required =
         Request::new(wire::RangeRequest { serializable: true, ..get("a") });
@@ -269,7 +269,7 @@ async fn without_a_leader_only_serializable_reads_and_status_are_served() {
 
 #[tokio::test]
 async fn the_grpc_health_service_reports_the_state() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut health = HealthClient::new(served.channel().await);
     let all = tonic_health::pb::HealthCheckRequest { service: String::new() };
     let answer = health.check(all).await.expect("it answers").into_inner();
@@ -283,7 +283,7 @@ async fn the_grpc_health_service_reports_the_state() {
 async fn reflection_lists_what_is_served() {
     use reflection::server_reflection_request::MessageRequest;
     use reflection::server_reflection_response::MessageResponse;
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut client =
         reflection::server_reflection_client::ServerReflectionClient::new(served.channel().await);
     let request = reflection::ServerReflectionRequest {

@@ -1,10 +1,10 @@
 //! Tests of the pages that a node serves over plain HTTP: health, version and metrics.
 
-use super::support::{Served, assert_line, get, put, send_http};
+use super::support::{TestServer, assert_line, get, put, send_http};
 
 #[tokio::test]
 async fn a_healthy_node_passes_all_health_checks() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     for path in ["/health", "/health?serializable=true", "/health?exclude=NOSPACE&exclude=CORRUPT"]
     {
         let (head, body) = served.page(path).await;
@@ -33,7 +33,7 @@ async fn the_pages_in_the_readme_exist() {
     });
     let paths: Vec<&str> = paths.collect();
     assert_eq!(paths, ["/metrics", "/health", "/livez", "/readyz"]);
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     for path in paths {
         let (head, _) = served.page(path).await;
         assert!(head.starts_with("HTTP/1.1 200 OK"), "{path}: {head}");
@@ -42,7 +42,7 @@ async fn the_pages_in_the_readme_exist() {
 
 #[tokio::test]
 async fn a_node_without_a_leader_is_unhealthy_but_live() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let (head, body) = served.page("/health").await;
     assert!(head.starts_with("HTTP/1.1 503 Service Unavailable"), "{head}");
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n");
@@ -62,7 +62,7 @@ async fn a_node_without_a_leader_is_unhealthy_but_live() {
 
 #[tokio::test]
 async fn versions_are_reported() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let (head, body) = served.page("/version").await;
     assert!(head.contains("Content-Type: application/json"), "{head}");
     let versions: serde_json::Value = serde_json::from_str(&body).expect("it is JSON");
@@ -74,7 +74,7 @@ async fn versions_are_reported() {
 
 #[tokio::test]
 async fn metrics_are_served_over_http_1_0_on_both_sockets() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     kv.put(put("a", "1")).await.expect("it is written");
     kv.range(get("a")).await.expect("it is read");
@@ -112,7 +112,7 @@ async fn metrics_are_served_over_http_1_0_on_both_sockets() {
 
 #[tokio::test]
 async fn other_paths_and_methods_are_refused() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let (head, body) = served.page("/nowhere").await;
     assert!(head.starts_with("HTTP/1.1 404 Not Found"), "{head}");
     assert_eq!(body, "404 page not found\n");

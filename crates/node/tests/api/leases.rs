@@ -10,7 +10,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Streaming};
 
-use super::support::{Served, TIMEOUT, assert_line, put, until};
+use super::support::{TIMEOUT, TestServer, assert_line, put, until};
 
 type Renewals =
     (mpsc::Sender<wire::LeaseKeepAliveRequest>, Streaming<wire::LeaseKeepAliveResponse>);
@@ -30,7 +30,7 @@ async fn grant(channel: Channel, id: i64, ttl: i64) -> wire::LeaseGrantResponse 
 
 #[tokio::test]
 async fn renewals_are_answered_in_their_order() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let channel = served.channel().await;
     grant(channel.clone(), 1, 50).await;
     grant(channel.clone(), 2, 3600).await;
@@ -57,7 +57,7 @@ async fn renewals_are_answered_in_their_order() {
 
 #[tokio::test]
 async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let granted = grant(served.channel().await, 0, 0).await;
     assert!(granted.id > 0);
     assert_eq!(granted.ttl, 2, "one and a half election timeouts, rounded up");
@@ -66,7 +66,7 @@ async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
 /// The time of a lease comes from the leader, but its keys from the member that answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
-    let (served, others) = Served::with_others().await;
+    let (served, others) = TestServer::with_others().await;
     let other = others[0].0.client();
     until("another member leads", async || {
         let status = served.client.status();
@@ -92,7 +92,7 @@ async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
 /// Some clients do not connect again after a stream that ends without an error.
 #[tokio::test]
 async fn open_streams_end_with_an_error_when_the_server_stops() {
-    let served = Served::with(Options { drain_timeout: TIMEOUT, ..Options::default() }).await;
+    let served = TestServer::with(Options { drain_timeout: TIMEOUT, ..Options::default() }).await;
     let (_sender, mut answers) = open(served.channel().await).await;
     served.server.shutdown().await;
     let status = answers.message().await.expect_err("the server stops");
@@ -102,7 +102,7 @@ async fn open_streams_end_with_an_error_when_the_server_stops() {
 
 #[tokio::test]
 async fn open_streams_do_not_count_as_requests() {
-    let served = Served::with(Options { open_requests: 1, ..Options::default() }).await;
+    let served = TestServer::with(Options { open_requests: 1, ..Options::default() }).await;
     let channel = served.channel().await;
     let streams = [open(channel.clone()).await, open(channel.clone()).await];
     served.kv().await.put(put("a", "1")).await.expect("it is admitted");
@@ -112,7 +112,7 @@ async fn open_streams_do_not_count_as_requests() {
 
 #[tokio::test]
 async fn one_connection_cannot_take_all_streams() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let channel = served.channel().await;
     let mut streams = Vec::new();
     let refused = loop {
@@ -137,7 +137,7 @@ async fn one_connection_cannot_take_all_streams() {
 
 #[tokio::test]
 async fn a_stream_that_requires_a_leader_ends_without_one() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let (_sender, requests) = mpsc::channel(1);
     let mut request = Request::new(ReceiverStream::new(requests));
     let required = "true".parse().expect("a metadata value");

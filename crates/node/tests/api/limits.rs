@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tonic::Code;
 use wire::request_op::Request as Op;
 
-use super::support::{Served, TIMEOUT, assert_line, get, op, put, send_http, until};
+use super::support::{TIMEOUT, TestServer, assert_line, get, op, put, send_http, until};
 
 fn small_limits() -> Options {
     Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
@@ -18,7 +18,7 @@ fn small_limits() -> Options {
 
 #[tokio::test]
 async fn large_requests_are_refused_by_size() {
-    let served = Served::with(small_limits()).await;
+    let served = TestServer::with(small_limits()).await;
     let mut kv = served.kv().await;
     let of_size = |bytes| wire::PutRequest {
         key: "a".into(),
@@ -40,7 +40,7 @@ async fn large_requests_are_refused_by_size() {
 
 #[tokio::test]
 async fn large_transactions_are_refused_by_steps_and_depth() {
-    let served = Served::with(small_limits()).await;
+    let served = TestServer::with(small_limits()).await;
     let mut kv = served.kv().await;
     let of_steps = |steps| wire::TxnRequest {
         success: vec![op(Op::RequestRange(get("a"))); steps],
@@ -50,7 +50,7 @@ async fn large_transactions_are_refused_by_steps_and_depth() {
     let too_many = "etcdserver: too many operations in txn request";
     let refused = kv.txn(of_steps(4)).await.expect_err("it is too long");
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, too_many));
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let nested = |depth| {
         let mut txn = wire::TxnRequest::default();
@@ -67,7 +67,7 @@ async fn large_transactions_are_refused_by_steps_and_depth() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait_until_another_closes() {
-    let served = Served::with(Options { connections: Some(2), ..Options::default() }).await;
+    let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
     let mut first = served.kv().await;
     let mut second = served.kv().await;
     first.put(put("a", "1")).await.expect("below the limit");
@@ -90,7 +90,7 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
 
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let line = "grpc_server_handled_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",\
                 grpc_method=\"Put\",grpc_code=\"Canceled\"}";
     assert_line(&served.metrics_text().await, &format!("{line} 0"));
@@ -116,7 +116,7 @@ fn call(path: &str, headers: &str, length: usize, body: &str) -> String {
 
 #[tokio::test]
 async fn a_call_ends_at_the_timeout_that_its_client_gave() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     // The message {key: "a"}, after gRPC's prefix of five bytes.
     let message = "\0\0\0\0\x03\x0a\x01a";
     // The timeout is 50 ms.
@@ -133,7 +133,7 @@ async fn a_call_ends_at_the_timeout_that_its_client_gave() {
 #[tokio::test]
 async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     let sending_timeout = Duration::from_millis(50);
-    let served = Served::with(Options { sending_timeout, ..Options::default() }).await;
+    let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
     let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Put", "", 8, "\0\0\0")).await;
     assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
     let text = served.metrics_text().await;
@@ -144,7 +144,7 @@ async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
 #[tokio::test]
 async fn calls_beyond_the_limit_are_refused_before_their_body_arrives() {
     let served =
-        Served::without_leader_and(Options { open_requests: 1, ..Options::default() }).await;
+        TestServer::without_leader_and(Options { open_requests: 1, ..Options::default() }).await;
     let mut kv = served.kv().await;
     let waits = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let one_open = "\nbalsa_open_requests 1\n";
@@ -167,7 +167,7 @@ async fn calls_beyond_the_limit_are_refused_before_their_body_arrives() {
 #[tokio::test]
 async fn a_silent_connection_is_closed() {
     let options = Options { head_timeout: Duration::from_millis(50), ..Options::default() };
-    let served = Served::with(options).await;
+    let served = TestServer::with(options).await;
     for sent in ["", "GET /health HTTP/1.1\r\nhost: "] {
         let mut stream = TcpStream::connect(served.address).await.expect("it listens");
         stream.write_all(sent.as_bytes()).await.expect("it is read");
@@ -180,7 +180,7 @@ async fn a_silent_connection_is_closed() {
 #[tokio::test]
 async fn requests_beyond_the_limit_of_a_connection_wait() {
     let options = Options { concurrent_streams: 1, ..Options::default() };
-    let served = Served::without_leader_and(options).await;
+    let served = TestServer::without_leader_and(options).await;
     let mut kv = served.kv().await;
     // The client learns the limit with the first answer.
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
@@ -195,7 +195,7 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
 
 #[tokio::test]
 async fn a_client_that_only_sends_pings_is_disconnected() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let mut stream = TcpStream::connect(served.address).await.expect("it listens");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];

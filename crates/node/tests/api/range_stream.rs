@@ -4,14 +4,14 @@ use balsa::api::Options;
 use proto::etcdserverpb as wire;
 use tonic::{Code, Status};
 
-use super::support::{Served, get};
+use super::support::{TestServer, get};
 
 const KEYS: usize = 300;
 
 /// A server whose store has the keys `k000` to `k299`.
-async fn filled() -> Served {
+async fn filled() -> TestServer {
     // With this limit, a piece has at most about 20 keys.
-    let served = Served::with(Options { request_bytes: 2500, ..Options::default() }).await;
+    let served = TestServer::with(Options { request_bytes: 2500, ..Options::default() }).await;
     for number in 0..KEYS {
         served.client.put(format!("k{number:03}"), vec![7; 100]).await.expect("it is written");
     }
@@ -24,7 +24,7 @@ fn all() -> wire::RangeRequest {
 }
 
 async fn pieces(
-    served: &Served,
+    served: &TestServer,
     request: wire::RangeRequest,
 ) -> Result<Vec<wire::RangeResponse>, Status> {
     let mut stream = served.kv().await.range_stream(request).await?.into_inner();
@@ -94,7 +94,7 @@ async fn other_sort_orders_work_as_in_a_range() {
 
 #[tokio::test]
 async fn unsupported_options_are_refused() {
-    let served = Served::start().await;
+    let served = TestServer::start().await;
     let descending = wire::RangeRequest { sort_order: 2, ..all() };
     let refused = pieces(&served, descending).await.expect_err("it needs all keys");
     assert_eq!(refused.code(), Code::Unimplemented);

@@ -5,7 +5,7 @@ use proto::etcdserverpb as wire;
 use tonic::{Code, Status};
 use wire::request_op::Request as Op;
 
-use super::support::{Served, get, op, put, until};
+use super::support::{TestServer, get, op, put, until};
 
 /// The number of reads that wait for a leader. It is larger than the number of large reads that may
 /// run at the same time.
@@ -19,7 +19,7 @@ fn all() -> wire::RangeRequest {
 /// Serializable reads need no leader. They must not queue behind reads that wait for one.
 #[tokio::test]
 async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
-    let served = Served::without_leader().await;
+    let served = TestServer::without_leader().await;
     let mut waiting = Vec::new();
     for number in 0..WAITING_READS {
         let mut kv = served.kv().await;
@@ -48,7 +48,7 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
 }
 
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.
-async fn write_and_read(served: &Served, times: usize) -> Result<(), Status> {
+async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status> {
     let value = vec![7; 1 << 20];
     let mut success =
         vec![op(Op::RequestPut(wire::PutRequest { value: value.into(), ..put("large", "") }))];
@@ -60,7 +60,7 @@ async fn write_and_read(served: &Served, times: usize) -> Result<(), Status> {
 /// not, the error says that the transaction is done.
 #[tokio::test]
 async fn the_error_for_a_too_large_answer_says_whether_the_write_is_done() {
-    let served = Served::with(Options::default()).await;
+    let served = TestServer::with(Options::default()).await;
     let error = write_and_read(&served, 100).await.expect_err("the answer is too large");
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
@@ -76,7 +76,7 @@ async fn the_error_for_a_too_large_answer_says_whether_the_write_is_done() {
 /// answer, the deletion is refused before it runs.
 #[tokio::test]
 async fn a_deletion_with_too_large_previous_values_is_refused() {
-    let served = Served::with(Options::default()).await;
+    let served = TestServer::with(Options::default()).await;
     for number in 0..65 {
         served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("it is written");
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use balsa::api::Options;
 use tokio::net::TcpStream;
 
-use super::support::{Served, TIMEOUT, get, put, until};
+use super::support::{TIMEOUT, TestServer, get, put, until};
 
 /// Options for a server that waits for its open requests as long as a test runs.
 fn long_drain() -> Options {
@@ -14,8 +14,8 @@ fn long_drain() -> Options {
 
 #[tokio::test]
 async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
-    let Served { address, server, node, client, .. } = {
-        let served = Served::with(long_drain()).await;
+    let TestServer { address, server, node, client, .. } = {
+        let served = TestServer::with(long_drain()).await;
         let mut kv = served.kv().await;
         kv.put(put("a", "1")).await.expect("it is written");
         served
@@ -34,7 +34,7 @@ async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
 #[tokio::test]
 async fn a_request_that_never_ends_is_aborted() {
     let options = Options { drain_timeout: Duration::from_millis(100), ..Options::default() };
-    let served = Served::with(options).await;
+    let served = TestServer::with(options).await;
     let kv = served.kv().await;
     // The client reads the first pieces of a large range, and no more.
     for number in 0..200 {
@@ -58,7 +58,7 @@ async fn a_request_that_never_ends_is_aborted() {
 
 #[tokio::test]
 async fn an_open_request_is_answered_before_the_end() {
-    let served = Served::without_leader_and(long_drain()).await;
+    let served = TestServer::without_leader_and(long_drain()).await;
     let mut kv = served.kv().await;
     // The call gets its error after a second, because there is no leader.
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });

@@ -37,7 +37,7 @@ pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
 }
 
 /// A node and its server.
-pub struct Served {
+pub struct TestServer {
     /// Where it serves clients.
     pub address: SocketAddr,
     /// Where it serves metrics.
@@ -50,33 +50,33 @@ pub struct Served {
     _folder: TempDir,
 }
 
-impl Served {
+impl TestServer {
     /// A single node that leads.
-    pub async fn start() -> Served {
-        Served::with(Options::default()).await
+    pub async fn start() -> TestServer {
+        TestServer::with(Options::default()).await
     }
 
     /// A single node that leads, with other options.
-    pub async fn with(options: Options) -> Served {
-        let served = Served::one_of(1, REQUEST_TIMEOUT, options).await;
+    pub async fn with(options: Options) -> TestServer {
+        let served = TestServer::one_of(1, REQUEST_TIMEOUT, options).await;
         served.client.ready().await.expect("a single node leads at once");
         served
     }
 
     /// One node of a cluster of three. The other two never run, so there is no leader.
-    pub async fn without_leader() -> Served {
-        Served::without_leader_and(Options::default()).await
+    pub async fn without_leader() -> TestServer {
+        TestServer::without_leader_and(Options::default()).await
     }
 
-    /// As [`Served::without_leader`], with other options.
-    pub async fn without_leader_and(options: Options) -> Served {
+    /// As [`TestServer::without_leader`], with other options.
+    pub async fn without_leader_and(options: Options) -> TestServer {
         // A request shall fail soon.
-        Served::one_of(3, Duration::from_secs(1), options).await
+        TestServer::one_of(3, Duration::from_secs(1), options).await
     }
 
     /// One node of a cluster of three, and the other two with their folders.
-    pub async fn with_others() -> (Served, Vec<(Node, TempDir)>) {
-        let served = Served::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
+    pub async fn with_others() -> (TestServer, Vec<(Node, TempDir)>) {
+        let served = TestServer::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
         let mut others = Vec::new();
         for member in [1, 2] {
             let folder = tempfile::tempdir().expect("a folder");
@@ -88,7 +88,7 @@ impl Served {
     }
 
     /// One node of a cluster with this number of members.
-    async fn one_of(members: usize, timeout: Duration, options: Options) -> Served {
+    async fn one_of(members: usize, timeout: Duration, options: Options) -> TestServer {
         let ip = own_ip();
         let folder = tempfile::tempdir().expect("a folder");
         let metrics = Arc::new(Metrics::new(options.extensive_metrics));
@@ -117,7 +117,7 @@ impl Served {
         let client = node.client();
         let server = Server::start(listeners, client.clone(), metrics, &options);
         let server = server.expect("the server starts");
-        Served { address, metrics: metrics_address, client, server, node, _folder: folder }
+        TestServer { address, metrics: metrics_address, client, server, node, _folder: folder }
     }
 
     /// A connection to it.
