@@ -35,9 +35,11 @@ SHORT_SEEDS ?= 100
 ROUNDS ?= 3
 BALSA ?= $(TARGET_DIR)/release/balsa
 
-# What `make compat` runs: these suites, or all, against one program or both.
+# What `make compat` runs: these suites, or all, against one program or both; without TLS, with
+# TLS and with mutual TLS.
 SUITES ?=
 TARGET ?= balsa etcd
+SECURITY ?= plain tls mtls
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
@@ -80,14 +82,15 @@ test: deps announce ## Run all tests
 	cargo test --release $(SELECTION)
 	cargo test --release --package balsa-sim --features planted-bugs
 
-proofs: deps announce ## Run the long forms of tests, which `make test` leaves out; best on a quiet machine
+proofs: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests, which `make test` leaves out; best on a quiet machine
 	cargo test --release $(SELECTION) --tests -- --ignored --test-threads=1 --nocapture
 
-compat: $(if $(filter balsa,$(TARGET)),build) ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side
+compat: $(if $(filter balsa,$(TARGET)),build) ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
 	@scripts/deps compat
 	scripts/etcd "$(abspath $(TARGET_DIR))/etcd"
 	compat/run --build "$(TARGET_DIR)/compat" --etcdctl "$(TARGET_DIR)/etcd/etcdctl" \
-		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") $(SUITES)
+		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
+		$(addprefix --security=,$(SECURITY)) $(SUITES)
 
 check: fmt-check clippy doc-check rules deny ## Everything that must hold before a commit: format, clippy, docs, rules
 

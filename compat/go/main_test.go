@@ -7,6 +7,7 @@ package compat
 
 import (
 	"context"
+	"crypto/tls"
 	"net/http"
 	"os"
 	"strconv"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -29,7 +31,24 @@ func config() clientv3.Config {
 		DialTimeout:          5 * time.Second,
 		DialKeepAliveTime:    5 * time.Second,
 		DialKeepAliveTimeout: 5 * time.Second,
+		TLS:                  tlsConfig(),
 	}
+}
+
+// tlsConfig returns the client's certificates, or nil for a cluster without TLS.
+func tlsConfig() *tls.Config {
+	if os.Getenv("CACERT") == "" {
+		return nil
+	}
+	settings, err := transport.TLSInfo{
+		TrustedCAFile: os.Getenv("CACERT"),
+		CertFile:      os.Getenv("CERT"),
+		KeyFile:       os.Getenv("KEY"),
+	}.ClientConfig()
+	if err != nil {
+		panic(err)
+	}
+	return settings
 }
 
 // configOfOneMember returns the settings of a client of one member. A client of several members may

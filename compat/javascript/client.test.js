@@ -2,12 +2,19 @@
 
 const assert = require('node:assert');
 const { once } = require('node:events');
+const { readFileSync } = require('node:fs');
 const { after, test } = require('node:test');
 const { setTimeout: sleep } = require('node:timers/promises');
 const { Etcd3 } = require('etcd3');
 
-// ../run sets ENDPOINTS and MEMBERS, and describes them.
-const client = new Etcd3({ hosts: process.env.ENDPOINTS.split(',') });
+// ../run sets the variables of the environment and describes them.
+const { CACERT, CERT, KEY } = process.env;
+const credentials = CACERT && {
+  rootCertificate: readFileSync(CACERT),
+  certChain: CERT && readFileSync(CERT),
+  privateKey: KEY && readFileSync(KEY),
+};
+const client = new Etcd3({ hosts: process.env.ENDPOINTS.split(','), credentials });
 after(() => client.close());
 
 const limit = { timeout: 60_000 };

@@ -11,6 +11,7 @@ import json
 import os
 import pathlib
 import signal
+import ssl
 import subprocess
 import time
 import urllib.request
@@ -21,6 +22,8 @@ WORK = pathlib.Path(os.environ["WORK"])
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 PORT = int(os.environ["PORT"])
 SECONDS = 120
+# Patroni's settings have the names of the variables.
+TLS = {name.lower(): os.environ[name] for name in ("CACERT", "CERT", "KEY") if name in os.environ}
 
 
 class Database:
@@ -36,7 +39,11 @@ class Database:
             "scope": "compat",
             "name": name,
             "restapi": {"listen": self.api, "connect_address": self.api},
-            "etcd3": {"hosts": [url.removeprefix("http://") for url in ENDPOINTS]},
+            "etcd3": {
+                "hosts": [url.split("://")[1] for url in ENDPOINTS],
+                "protocol": "https" if TLS else "http",
+                **TLS,
+            },
             "bootstrap": {
                 "dcs": {
                     # The least values that Patroni accepts together.
@@ -115,9 +122,12 @@ def wait_until(what, condition):
 
 def leader_of_cluster():
     """The number of the member that leads."""
+    context = ssl.create_default_context(cafile=TLS.get("cacert"))
+    if "cert" in TLS:
+        context.load_cert_chain(TLS["cert"], TLS["key"])
     for member, url in enumerate(ENDPOINTS, 1):
         request = urllib.request.Request(f"{url}/v3/maintenance/status", b"{}")
-        with urllib.request.urlopen(request, timeout=5) as answer:
+        with urllib.request.urlopen(request, timeout=5, context=context) as answer:
             status = json.load(answer)
         if status["leader"] == status["header"]["member_id"]:
             return member

@@ -16,7 +16,10 @@ import pyetcd
 from pyetcd import events, exceptions
 
 SECONDS = 60
-ADDRESSES = [url.removeprefix("http://").split(":") for url in os.environ["ENDPOINTS"].split(",")]
+ADDRESSES = [url.split("://")[1].split(":") for url in os.environ["ENDPOINTS"].split(",")]
+HAS_TLS = "CACERT" in os.environ
+# Both clients have these arguments.
+TLS = {"ca_cert": os.getenv("CACERT"), "cert_cert": os.getenv("CERT"), "cert_key": os.getenv("KEY")}
 
 
 def control(action, member):
@@ -49,7 +52,7 @@ class Grpc(TimeLimitedTest):
     def setUp(self):
         super().setUp()
         host, port = ADDRESSES[0]
-        self.client = pyetcd.client(host, int(port), timeout=SECONDS)
+        self.client = pyetcd.client(host, int(port), timeout=SECONDS, **TLS)
         self.addCleanup(self.client.close)
 
     def test_keys(self):
@@ -104,7 +107,8 @@ class Grpc(TimeLimitedTest):
         self.assertTrue(self.client.lock("python", ttl=60).acquire(timeout=SECONDS))
 
     def test_member_is_killed(self):
-        endpoints = [pyetcd.Endpoint(host, int(port), secure=False) for host, port in ADDRESSES]
+        credentials = self.client.get_secure_creds(**TLS) if HAS_TLS else None
+        endpoints = [pyetcd.Endpoint(host, int(port), secure=HAS_TLS, creds=credentials) for host, port in ADDRESSES]
         client = pyetcd.MultiEndpointEtcd3Client(endpoints, timeout=5, failover=True)
         self.addCleanup(client.close)
         client.put("python-failover", "1")
@@ -131,7 +135,9 @@ class Gateway(TimeLimitedTest):
     def setUp(self):
         super().setUp()
         host, port = ADDRESSES[0]
-        self.client = etcd3gw.client(host, int(port), timeout=SECONDS)
+        self.client = etcd3gw.client(host, int(port), timeout=SECONDS, protocol="https" if HAS_TLS else "http", **TLS)
+        # Otherwise REQUESTS_CA_BUNDLE, where it is set, replaces the authority that was just given.
+        self.client.session.trust_env = False
 
     def test_keys(self):
         self.assertTrue(self.client.create("gateway/a", "1"))

@@ -1,12 +1,14 @@
-//! Tests a running cluster with the crate `etcd-client`. The variable `ENDPOINTS` names its
-//! members. A failed check panics.
+//! Tests a running cluster with the crate `etcd-client`. `compat/run` sets the variables of the
+//! environment and describes them. A failed check panics.
 
 use std::env;
+use std::fs;
 use std::time::Duration;
 
 use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, Error, EventType, GetOptions, LockOptions,
-    PutOptions, ResignOptions, Txn, TxnOp, WatchOptions, WatchResponse, WatchStream,
+    Certificate, Client, Compare, CompareOp, ConnectOptions, DeleteOptions, Error, EventType,
+    GetOptions, Identity, LockOptions, PutOptions, ResignOptions, TlsOptions, Txn, TxnOp,
+    WatchOptions, WatchResponse, WatchStream,
 };
 
 /// The time that each test may take.
@@ -16,13 +18,23 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn main() {
     let endpoints = env::var("ENDPOINTS").expect("ENDPOINTS is set");
     let endpoints: Vec<&str> = endpoints.split(',').collect();
-    let client = Client::connect(endpoints, None).await.expect("a client");
+    let client = Client::connect(endpoints, tls_options()).await.expect("a client");
     run("keys", keys(client.clone())).await;
     run("transactions", transactions(client.clone())).await;
     run("watches", watches(client.clone())).await;
     run("leases", leases(client.clone())).await;
     run("locks", locks(client.clone())).await;
     run("elections", elections(client)).await;
+}
+
+/// The client's certificates, or `None` for a cluster without TLS.
+fn tls_options() -> Option<ConnectOptions> {
+    let read = |name: &str| env::var_os(name).map(|file| fs::read(file).expect(name));
+    let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(read("CACERT")?));
+    if let (Some(certificate), Some(key)) = (read("CERT"), read("KEY")) {
+        tls = tls.identity(Identity::from_pem(certificate, key));
+    }
+    Some(ConnectOptions::new().with_tls(tls))
 }
 
 async fn run(name: &str, test: impl Future<Output = Result<(), Error>>) {

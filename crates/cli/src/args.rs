@@ -87,7 +87,23 @@ pub struct Globals {
     #[arg(long, global = true, allow_hyphen_values = true)]
     pub password: Option<String>,
 
-    /// Whether connections go without TLS; only true is possible yet.
+    /// The CAs that servers need a certificate from; by default those of the system.
+    #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
+    pub cacert: Option<String>,
+
+    /// The client's certificate, for servers that require one.
+    #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
+    pub cert: Option<String>,
+
+    /// The private key of --cert.
+    #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
+    pub key: Option<String>,
+
+    /// Accept every server, without checking its certificate.
+    #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub insecure_skip_tls_verify: Option<bool>,
+
+    /// With false, endpoints without a scheme use TLS, as they do with --cacert or --cert.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_transport: Option<bool>,
 
@@ -115,22 +131,6 @@ pub struct IgnoredFlags {
 /// Flags that are known in order to be refused with a reason.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct UnsupportedFlags {
-    /// A client certificate.
-    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
-    pub cert: Option<String>,
-
-    /// Its key.
-    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
-    pub key: Option<String>,
-
-    /// Certificates of the authorities that servers are trusted by.
-    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
-    pub cacert: Option<String>,
-
-    /// Whether certificates go unchecked.
-    #[arg(long, global = true, hide = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub insecure_skip_tls_verify: Option<bool>,
-
     /// A token to authenticate with.
     #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
     pub auth_jwt_token: Option<String>,
@@ -469,20 +469,20 @@ pub struct MakeMirrorArgs {
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_password: String,
 
-    /// Whether the connection to the destination goes without TLS; only true is possible yet.
+    /// As --insecure-transport, for the destination.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
     pub dest_insecure_transport: bool,
 
     /// A client certificate for the destination.
-    #[arg(long, default_value = "", hide = true, allow_hyphen_values = true)]
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_cert: String,
 
     /// Its key.
-    #[arg(long, default_value = "", hide = true, allow_hyphen_values = true)]
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_key: String,
 
-    /// Certificates of the authorities that the destination is trusted by.
-    #[arg(long, default_value = "", hide = true, allow_hyphen_values = true)]
+    /// The CAs that the destination needs a certificate from.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_cacert: String,
 }
 

@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::args::{Globals, UnsupportedFlags};
@@ -35,7 +36,7 @@ const DEFAULT_RESPONSE_BYTES: usize = i32::MAX as usize;
 /// The settings of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The addresses of the servers, with or without `http://`.
+    /// The addresses of the servers, with or without a scheme.
     pub endpoints: Vec<String>,
     /// Time for the whole command.
     pub command_timeout: Duration,
@@ -49,6 +50,8 @@ pub struct Settings {
     pub max_request_bytes: usize,
     /// Longest response in bytes.
     pub max_recv_bytes: usize,
+    /// The certificates. `None` if no flag asks for TLS; then only `https` and `unixs` use it.
+    pub tls: Option<Tls>,
     /// Name and password.
     pub user: Option<(String, String)>,
     /// How responses are printed.
@@ -119,20 +122,22 @@ impl Settings {
         // variables are not reported as unknown.
         from.get_setting("insecure-discovery", &globals.ignored.insecure_discovery, parse_bool)?;
         from.get_setting("discovery-srv-name", &globals.ignored.discovery_srv_name, parse_text)?;
-        let skip_tls_verify = from.get_setting(
-            "insecure-skip-tls-verify",
-            &globals.unsupported.insecure_skip_tls_verify,
-            parse_bool,
-        )?;
+        let tls = TlsFlags {
+            cacert: from.get_setting("cacert", &globals.cacert, parse_text)?.unwrap_or_default(),
+            cert: from.get_setting("cert", &globals.cert, parse_text)?.unwrap_or_default(),
+            key: from.get_setting("key", &globals.key, parse_text)?.unwrap_or_default(),
+            skips_verification: from
+                .get_setting(
+                    "insecure-skip-tls-verify",
+                    &globals.insecure_skip_tls_verify,
+                    parse_bool,
+                )?
+                .unwrap_or(false),
+            is_required: insecure_transport == Some(false),
+        };
         from.refuse_unsupported(&globals.unsupported)?;
         from.warn_of_unknown_variables();
 
-        if insecure_transport == Some(false) {
-            return Err(unsupported("--insecure-transport=false"));
-        }
-        if skip_tls_verify == Some(true) {
-            return Err(unsupported("--insecure-skip-tls-verify"));
-        }
         let settings = Settings {
             endpoints: endpoints
                 .map_or_else(|| vec!["127.0.0.1:2379".to_owned()], |lists| split_endpoints(&lists)),
@@ -142,6 +147,7 @@ impl Settings {
             keepalive_timeout: keepalive_timeout.unwrap_or(Duration::from_secs(6)),
             max_request_bytes: limit_bytes(max_request_bytes, DEFAULT_REQUEST_BYTES),
             max_recv_bytes: limit_bytes(max_recv_bytes, DEFAULT_RESPONSE_BYTES),
+            tls: tls.load()?,
             user: credentials(user.unwrap_or_default(), password.unwrap_or_default())?,
             output: Output {
                 format: Format::parse(format.as_deref().unwrap_or("simple"))?,
@@ -174,13 +180,54 @@ impl Settings {
     }
 }
 
-/// The failure for a request for TLS, tokens or discovery, which are not supported.
-pub fn unsupported(what: &str) -> Failure {
+/// The flags for TLS. The paths are empty if they are not set.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct TlsFlags {
+    /// The file of the trusted CAs.
+    pub cacert: String,
+    /// The file of the client's certificate.
+    pub cert: String,
+    /// The file of its key.
+    pub key: String,
+    /// Whether every server is accepted.
+    pub skips_verification: bool,
+    /// Whether TLS is used even without the other flags.
+    pub is_required: bool,
+}
+
+impl TlsFlags {
+    /// Reads the files. `None` if no flag is set.
+    ///
+    /// # Errors
+    /// A file is missing or invalid.
+    pub fn load(self) -> Result<Option<Tls>, Failure> {
+        if self == TlsFlags::default() {
+            return Ok(None);
+        }
+        let invalid = |why: String| Failure::new(Exit::BadArguments, why);
+        let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
+        let cert = match (path(self.cert), path(self.key)) {
+            (Some(cert_file), Some(key_file)) => Some(CertFiles { cert_file, key_file }),
+            (None, None) => None,
+            _ => return Err(invalid("a certificate and its key must both be given".to_owned())),
+        };
+        let config = TlsConfig {
+            cert,
+            trusted_ca_file: path(self.cacert),
+            skips_server_verification: self.skips_verification,
+            ..TlsConfig::default()
+        };
+        Tls::load(config).map(Some).map_err(|error| invalid(error.to_string()))
+    }
+}
+
+/// The failure for a request for tokens or discovery, which are not supported.
+fn unsupported(what: &str) -> Failure {
     Failure::new(
         Exit::BadArguments,
-        format!("{what} is not supported: kvctl has no TLS, no tokens and no discovery yet"),
+        format!("{what} is not supported: kvctl has no tokens and no discovery yet"),
     )
-    .with_hint("take an http:// endpoint, and --user for authentication")
+    .with_hint("use --endpoints, and --user for authentication")
 }
 
 /// Splits lists of endpoints at their commas.
@@ -292,19 +339,14 @@ impl Sources {
         self.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    /// Refuses flags, variables and lines of the file that request TLS, tokens or discovery. They
+    /// Refuses flags, variables and lines of the file that request tokens or discovery. They
     /// must not be ignored.
     ///
     /// # Errors
     /// One of them requests this.
     pub fn refuse_unsupported(&self, flags: &UnsupportedFlags) -> Result<(), Failure> {
-        let known = [
-            ("cert", &flags.cert),
-            ("key", &flags.key),
-            ("cacert", &flags.cacert),
-            ("auth-jwt-token", &flags.auth_jwt_token),
-            ("discovery-srv", &flags.discovery_srv),
-        ];
+        let known =
+            [("auth-jwt-token", &flags.auth_jwt_token), ("discovery-srv", &flags.discovery_srv)];
         for (name, flag) in known {
             if flag.is_some() {
                 return Err(unsupported(&format!("--{name}")));
@@ -316,9 +358,7 @@ impl Sources {
                 }
             }
             if self.file.get(name).is_some_and(|value| !value.is_empty()) {
-                return Err(self
-                    .file
-                    .malformed(name, "TLS, tokens and discovery are not built yet"));
+                return Err(self.file.malformed(name, "tokens and discovery are not built yet"));
             }
         }
         Ok(())
@@ -576,7 +616,7 @@ mod tests {
         let path = folder.path().join("kvctl/config.yaml");
         for (text, message) in [
             ("hex: true\ndial-timeout: soon\n", "config.yaml, line 2: dial-timeout: "),
-            ("cacert: ca.pem\n", "config.yaml, line 1: cacert: TLS, tokens"),
+            ("discovery-srv: a\n", "config.yaml, line 1: discovery-srv: tokens and"),
             ("hex: true\n\nendpont: a:1\n", "config.yaml, line 3: unknown key \"endpont\""),
         ] {
             std::fs::write(&path, text).expect("a file");
@@ -610,16 +650,16 @@ mod tests {
 
     #[test]
     fn unsupported_flags_are_refused() {
-        let failure =
-            resolve(&Globals::default(), &[("ETCDCTL_CACERT", "ca.pem")]).expect_err("no TLS");
+        let failure = resolve(&Globals::default(), &[("ETCDCTL_DISCOVERY_SRV", "a")])
+            .expect_err("no discovery");
         assert_eq!(failure.exit, Exit::BadArguments);
-        let globals = Globals { insecure_transport: Some(false), ..Globals::default() };
-        assert!(resolve(&globals, &[]).is_err());
-        let unsupported =
-            UnsupportedFlags { cert: Some("me.pem".to_owned()), ..UnsupportedFlags::default() };
+        let unsupported = UnsupportedFlags {
+            auth_jwt_token: Some("a".to_owned()),
+            ..UnsupportedFlags::default()
+        };
         let failure =
-            resolve(&Globals { unsupported, ..Globals::default() }, &[]).expect_err("no TLS");
-        assert!(failure.message().starts_with("--cert is not supported"));
+            resolve(&Globals { unsupported, ..Globals::default() }, &[]).expect_err("no tokens");
+        assert!(failure.message().starts_with("--auth-jwt-token is not supported"));
     }
 
     #[test]

@@ -340,7 +340,7 @@ fn other_protocols_are_recognized() {
     let other = server_that_sends(b"220 mail.example ESMTP\r\n");
     let mute = server_that_sends(b"");
     for (endpoint, words) in [
-        (tls, "it asks for TLS, which kvctl does not speak yet"),
+        (tls, "it asks for TLS: use https://"),
         (old, "it speaks HTTP/1 only: is this the port for clients?"),
         (other, "it does not speak HTTP/2: is this the port for clients?"),
         (mute, "it took the connection and closed it again"),
@@ -375,8 +375,7 @@ fn a_server_on_a_unix_socket_is_reached() {
 #[test]
 fn a_malformed_endpoint_is_an_immediate_error() {
     for (endpoint, words) in [
-        ("https://127.0.0.1:2379", "https://127.0.0.1:2379 is not supported"),
-        ("ftp://127.0.0.1:2379", "only http:// and unix:// are known"),
+        ("ftp://127.0.0.1:2379", "only http, https, unix and unixs are known"),
         ("http://", "is no address"),
         ("127.0.0.1:port", "is no address"),
     ] {

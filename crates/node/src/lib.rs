@@ -46,3 +46,7 @@ pub use node::{
 pub use raft_core::{Index, Limits, NodeId, RoleName, Term};
 #[cfg(feature = "node")]
 pub use raft_net::grpc::PeerCounts;
+#[cfg(feature = "node")]
+pub use raft_net::listener::Encryption;
+#[cfg(feature = "node")]
+pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};

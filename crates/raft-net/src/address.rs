@@ -4,12 +4,16 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Host and port of a peer, or the path of its socket. Written as `host:port`, `http://host:port`
-/// or `unix://path`. The host is a name, an IPv4 address, or an IPv6 address in brackets.
+/// or `unix://path`, and with TLS as `https://host:port` or `unixs://path`. The host is a name, an
+/// IPv4 address, or an IPv6 address in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PeerAddress(Address);
+pub struct PeerAddress {
+    pub(crate) address: Address,
+    is_tls: bool,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Address {
+pub(crate) enum Address {
     Tcp { host: String, port: u16 },
     Unix(String),
 }
@@ -27,10 +31,16 @@ pub struct InvalidAddress {
 impl PeerAddress {
     /// The address as a URL.
     pub fn url(&self) -> String {
-        match &self.0 {
+        match &self.address {
+            Address::Tcp { .. } if self.is_tls => format!("https://{self}"),
             Address::Tcp { .. } => format!("http://{self}"),
             Address::Unix(_) => self.to_string(),
         }
+    }
+
+    /// Whether connections to it use TLS.
+    pub fn is_tls(&self) -> bool {
+        self.is_tls
     }
 }
 
@@ -39,20 +49,20 @@ impl FromStr for PeerAddress {
 
     fn from_str(text: &str) -> Result<PeerAddress, InvalidAddress> {
         let invalid = |why| InvalidAddress { text: text.to_owned(), why };
-        let rest = match text.split_once("://") {
-            Some(("http", rest)) => rest.strip_suffix('/').unwrap_or(rest),
-            Some(("unix", "")) => return Err(invalid("the path is missing")),
-            Some(("unix", path)) => return Ok(PeerAddress(Address::Unix(path.to_owned()))),
-            Some(("https" | "unixs", _)) => {
-                return Err(invalid("TLS between peers is not supported: use http or unix"));
+        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+        let is_tls = matches!(scheme, "https" | "unixs");
+        let rest = match scheme {
+            "http" | "https" => rest.strip_suffix('/').unwrap_or(rest),
+            "unix" | "unixs" if rest.is_empty() => return Err(invalid("the path is missing")),
+            "unix" | "unixs" => {
+                return Ok(PeerAddress { address: Address::Unix(rest.to_owned()), is_tls });
             }
-            Some(_) => return Err(invalid("the scheme must be http or unix")),
-            None => text,
+            _ => return Err(invalid("the scheme must be http, https, unix or unixs")),
         };
         let (host, port) = rest.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
         let port = port.parse().map_err(|_| invalid("the port is no number up to 65535"))?;
         check_host(host).map_err(invalid)?;
-        Ok(PeerAddress(Address::Tcp { host: host.to_owned(), port }))
+        Ok(PeerAddress { address: Address::Tcp { host: host.to_owned(), port }, is_tls })
     }
 }
 
@@ -83,14 +93,15 @@ impl From<std::net::SocketAddr> for PeerAddress {
             std::net::IpAddr::V4(ip) => ip.to_string(),
             std::net::IpAddr::V6(ip) => format!("[{ip}]"),
         };
-        PeerAddress(Address::Tcp { host, port: address.port() })
+        PeerAddress { address: Address::Tcp { host, port: address.port() }, is_tls: false }
     }
 }
 
 impl fmt::Display for PeerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
+        match &self.address {
             Address::Tcp { host, port } => write!(f, "{host}:{port}"),
+            Address::Unix(path) if self.is_tls => write!(f, "unixs://{path}"),
             Address::Unix(path) => write!(f, "unix://{path}"),
         }
     }
@@ -106,6 +117,8 @@ mod tests {
             ("127.0.0.1:2380", "http://127.0.0.1:2380"),
             ("http://node-1.example:2380", "http://node-1.example:2380"),
             ("http://[::1]:2380/", "http://[::1]:2380"),
+            ("https://a:1", "https://a:1"),
+            ("unixs:///a", "unixs:///a"),
             // Port 0 is for a cluster of one member, to which no peer connects.
             ("http://localhost:0", "http://localhost:0"),
             ("unix:///run/balsa.sock", "unix:///run/balsa.sock"),
@@ -117,13 +130,11 @@ mod tests {
     #[test]
     fn invalid_addresses_are_refused_with_the_reason() {
         for (text, why) in [
-            ("https://a:1", "TLS"),
             ("ftp://a:1", "scheme"),
             ("a", "port is missing"),
             ("a:x", "no number"),
             ("a:70000", "no number"),
             ("unix://", "path is missing"),
-            ("unixs:///a", "TLS"),
             (":1", "host is missing"),
             ("::1:2380", "brackets"),
             ("[x]:2380", "no IPv6"),

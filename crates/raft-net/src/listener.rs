@@ -1,54 +1,97 @@
 //! Accepts connections, on the client port and on the peer port.
 //!
 //! ```text
-//!   permit of the ConnectionLimit ─▶ accept ─▶ a task for the connection ─▶ the port's handler
+//!   permit of the ConnectionLimit ─▶ accept ─▶ a task ─▶ TLS handshake ─▶ the port's handler
 //! ```
 //!
-//! The loop never waits for a client or a peer. Each connection has its own task. There is no TLS
-//! yet. The TLS handshake will belong in that task, before the handler gets the stream. The
-//! handshake will need a time limit, since the connection holds its permit meanwhile.
+//! The loop never waits for a client or a peer. Each connection has its own task.
 
 use std::io;
-use std::net;
+use std::net::{self, SocketAddr};
 use std::os::unix::net as unix;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::Interest;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::socket::{ListenAddress, SocketFile};
+use crate::socket::{ListenAddress, Socket, SocketFile};
+use crate::tls::{ServerStream, Tls};
 
 /// How long to wait after a connection could not be accepted.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The minimum time between two log messages about the same repeated event.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The same for failed handshakes. Operators need these messages while they set up certificates.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// The time limit of a TLS handshake. The connection holds its permit meanwhile.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first byte of a TLS handshake (RFC 8446, 5.1). No HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 22;
 
-/// A connection that was accepted.
-pub type Connection = Either<TcpStream, UnixStream>;
+/// A connection that was accepted, without or with TLS.
+pub type Connection = Either<Socket, Box<ServerStream>>;
+
+/// Whether the connections to a socket use TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encryption {
+    /// None does.
+    Off,
+    /// Each client chooses, so anybody can connect. This is for a cluster that is moving to TLS.
+    Optional,
+    /// All do.
+    Required,
+}
 
 /// A socket that listens, and accepts nothing yet.
 #[derive(Debug)]
-pub struct Listener(pub(crate) Either<net::TcpListener, (SocketFile, unix::UnixListener)>);
+pub struct Listener {
+    socket: StdListener,
+    tls: Option<(Tls, Encryption)>,
+}
+
+/// A listener that is not on a runtime yet.
+type StdListener = Either<net::TcpListener, (SocketFile, unix::UnixListener)>;
 
 impl From<net::TcpListener> for Listener {
     fn from(listener: net::TcpListener) -> Listener {
-        Listener(Either::Left(listener))
+        Listener::new(Either::Left(listener))
     }
 }
 
 impl Listener {
+    pub(crate) fn new(socket: StdListener) -> Listener {
+        Listener { socket, tls: None }
+    }
+
+    /// Sets whether connections use TLS, and with which certificates.
+    ///
+    /// # Errors
+    ///
+    /// If `encryption` is not off and `tls` is `None`.
+    pub fn with_tls(self, tls: Option<&Tls>, encryption: Encryption) -> io::Result<Listener> {
+        let tls = match (tls, encryption) {
+            (_, Encryption::Off) => None,
+            (Some(tls), _) => Some((tls.clone(), encryption)),
+            (None, _) => return Err(io::Error::other("TLS needs a certificate")),
+        };
+        Ok(Listener { tls, ..self })
+    }
+
     /// Its address.
     ///
     /// # Errors
     ///
     /// If the system call fails.
     pub fn address(&self) -> io::Result<ListenAddress> {
-        match &self.0 {
+        match &self.socket {
             Either::Left(listener) => listener.local_addr().map(ListenAddress::Tcp),
             Either::Right((file, _)) => Ok(file.address()),
         }
@@ -68,6 +111,7 @@ impl Listener {
         P: FnOnce(Connection) -> S + Clone + Send + 'static,
         S: Future<Output = ()> + Send + 'static,
     {
+        let tls = self.tls.clone();
         let listener = self.open(runtime)?;
         let (tracker, stop, limit) = (tasks.clone(), stop.clone(), Arc::clone(limit));
         let accepting = async move {
@@ -78,11 +122,14 @@ impl Listener {
                     () = stop.cancelled() => return,
                 };
                 match accepted {
-                    Ok(stream) => {
-                        let handler = handler.clone();
+                    Ok(socket) => {
+                        let (handler, stop) = (handler.clone(), stop.clone());
+                        let handshake = handshake(socket, tls.clone(), Arc::clone(&limit));
                         tracker.spawn(async move {
-                            // A TLS handshake will go here.
-                            handler(stream).await;
+                            let connection = stop.run_until_cancelled(handshake).await;
+                            if let Some(connection) = connection.flatten() {
+                                handler(connection).await;
+                            }
                             drop(permit);
                         });
                     }
@@ -100,7 +147,7 @@ impl Listener {
 
     fn open(self, runtime: &Handle) -> io::Result<OpenListener> {
         let _entered = runtime.enter();
-        Ok(match self.0 {
+        Ok(match self.socket {
             Either::Left(listener) => {
                 listener.set_nonblocking(true)?;
                 Either::Left(TcpListener::from_std(listener)?)
@@ -116,7 +163,7 @@ impl Listener {
 /// A listener on a runtime.
 type OpenListener = Either<TcpListener, (SocketFile, UnixListener)>;
 
-async fn accept(listener: &OpenListener) -> io::Result<Connection> {
+async fn accept(listener: &OpenListener) -> io::Result<Socket> {
     match listener {
         Either::Left(listener) => {
             let (stream, _) = listener.accept().await?;
@@ -127,6 +174,71 @@ async fn accept(listener: &OpenListener) -> io::Result<Connection> {
     }
 }
 
+/// Does the TLS handshake, if the connection has one. `None` if it fails.
+async fn handshake(
+    socket: Socket,
+    tls: Option<(Tls, Encryption)>,
+    limit: Arc<ConnectionLimit>,
+) -> Option<Connection> {
+    let Some((tls, encryption)) = tls else { return Some(Either::Left(socket)) };
+    let from = remote_address(&socket);
+    let handshake = async {
+        match first_byte(&socket).await {
+            // Load balancers check a port in this way.
+            None => Ok(None),
+            Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
+                Ok(Some(Either::Left(socket)))
+            }
+            Some(_) => Ok(Some(Either::Right(tls.accept(socket, from).await?))),
+        }
+    };
+    let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(Ok(connection)) => return connection,
+        Ok(Err(error)) => error,
+        Err(_) => io::Error::other("the handshake did not end in time"),
+    };
+    tls.count_rejected();
+    limit.log_rejection(from, &error);
+    None
+}
+
+/// Waits until the other side sends data; `false` if it disconnects instead.
+pub async fn has_data(connection: &mut Connection) -> bool {
+    match connection {
+        Either::Left(socket) => first_byte(socket).await.is_some(),
+        Either::Right(stream) => stream.has_data().await,
+    }
+}
+
+/// The socket of a connection.
+pub fn socket_of(connection: &Connection) -> &Socket {
+    match connection {
+        Either::Left(socket) => socket,
+        Either::Right(stream) => stream.socket(),
+    }
+}
+
+/// The address of the other side. A Unix socket has none.
+pub(crate) fn remote_address(socket: &Socket) -> Option<SocketAddr> {
+    match socket {
+        Either::Left(stream) => stream.peer_addr().ok(),
+        Either::Right(_) => None,
+    }
+}
+
+/// Waits for the first byte, and leaves it in the socket. `None` if the connection ends before.
+async fn first_byte(socket: &Socket) -> Option<u8> {
+    let mut byte = [0];
+    let peeked = match socket {
+        Either::Left(stream) => stream.peek(&mut byte).await,
+        Either::Right(stream) => {
+            let peek = || Ok(recv(stream, &mut byte, RecvFlags::PEEK)?.0);
+            stream.async_io(Interest::READABLE, peek).await
+        }
+    };
+    matches!(peeked, Ok(1)).then_some(byte[0])
+}
+
 /// Limits the open connections of one or more sockets. Further connections wait to be accepted.
 #[derive(Debug)]
 pub struct ConnectionLimit {
@@ -135,6 +247,7 @@ pub struct ConnectionLimit {
     permits: Arc<Semaphore>,
     reached: LogLimit,
     failed: LogLimit,
+    rejected: LogLimit,
 }
 
 impl ConnectionLimit {
@@ -142,8 +255,9 @@ impl ConnectionLimit {
     /// `peer`.
     pub fn new(remote: &'static str, limit: usize) -> ConnectionLimit {
         let permits = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
-        let (reached, failed) = Default::default();
-        ConnectionLimit { remote, permits, reached, failed }
+        let (reached, failed) = (LogLimit::new(LOG_INTERVAL), LogLimit::new(LOG_INTERVAL));
+        let rejected = LogLimit::new(REJECTION_LOG_INTERVAL);
+        ConnectionLimit { remote, permits, reached, failed, rejected }
     }
 
     /// Waits until another connection is allowed.
@@ -161,6 +275,15 @@ impl ConnectionLimit {
         permit.expect("the semaphore is never closed")
     }
 
+    fn log_rejection(&self, from: Option<SocketAddr>, error: &io::Error) {
+        let (port, remote_addr) = (self.remote, from.map(tracing::field::display));
+        let message = format_args!("rejected connection on {port} endpoint");
+        match self.rejected.count(Instant::now()) {
+            Some(times) => tracing::warn!(remote_addr, %error, times, "{message}"),
+            None => tracing::debug!(remote_addr, %error, "{message}"),
+        }
+    }
+
     fn log_failure(&self, error: &io::Error) {
         if let Some(times) = self.failed.count(Instant::now()) {
             tracing::warn!(%error, times, "connection of a {} not accepted", self.remote);
@@ -169,18 +292,26 @@ impl ConnectionLimit {
 }
 
 /// Counts an event that may repeat often. It is logged immediately, and then at most once per
-/// [`LOG_INTERVAL`].
-#[derive(Debug, Default)]
-struct LogLimit(Mutex<(Option<Instant>, u64)>);
+/// interval.
+#[derive(Debug)]
+struct LogLimit {
+    interval: Duration,
+    /// When the event was last logged, and how often it has happened since.
+    state: Mutex<(Option<Instant>, u64)>,
+}
 
 impl LogLimit {
+    fn new(interval: Duration) -> LogLimit {
+        LogLimit { interval, state: Mutex::default() }
+    }
+
     /// Counts an event. If it should be logged, returns the number of events since the last log
     /// message.
     fn count(&self, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (logged_at, events) = &mut *state;
         *events += 1;
-        if logged_at.is_some_and(|logged_at| now < logged_at + LOG_INTERVAL) {
+        if logged_at.is_some_and(|logged_at| now < logged_at + self.interval) {
             return None;
         }
         *logged_at = Some(now);
@@ -230,7 +361,7 @@ mod tests {
 
     #[test]
     fn an_event_is_logged_at_once_and_then_once_a_minute() {
-        let (events, began) = (LogLimit::default(), Instant::now());
+        let (events, began) = (LogLimit::new(LOG_INTERVAL), Instant::now());
         assert_eq!(events.count(began), Some(1));
         for second in 1..60 {
             assert_eq!(events.count(began + Duration::from_secs(second)), None);

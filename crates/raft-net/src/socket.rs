@@ -8,10 +8,20 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 
-use tokio::net::{TcpSocket, UnixSocket};
+use tokio::net::{TcpSocket, TcpStream, UnixSocket, UnixStream};
 use tokio_util::either::Either;
 
 use crate::listener::Listener;
+
+/// A connected socket.
+pub type Socket = Either<TcpStream, UnixStream>;
+
+/// The host that the certificate of a server on a Unix socket must have. As in etcd, a path of the
+/// form `host:port` names it. Otherwise it is `localhost`.
+pub fn host_of_unix_socket(path: &str) -> &str {
+    let file = path.rsplit('/').next().unwrap_or(path);
+    file.rsplit_once(':').map_or("localhost", |(host, _port)| host)
+}
 
 /// An address to listen at.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,7 +125,7 @@ impl BoundSocket {
     ///
     /// Outside of a runtime of tokio.
     pub fn listen(self, backlog: u32) -> io::Result<Listener> {
-        Ok(Listener(match self.0 {
+        Ok(Listener::new(match self.0 {
             Either::Left(socket) => Either::Left(socket.listen(backlog)?.into_std()?),
             Either::Right((file, socket)) => {
                 Either::Right((file, socket.listen(backlog)?.into_std()?))

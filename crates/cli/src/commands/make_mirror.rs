@@ -24,7 +24,7 @@ use crate::args::{Globals, MakeMirrorArgs};
 use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
-use crate::settings::{Settings, credentials, split_endpoints, unsupported};
+use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
 use crate::terminal;
 
 /// The most keys that are read at once.
@@ -48,23 +48,19 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
         return Err(bad_arguments("make-mirror takes one destination argument"));
     };
     let source = Settings::resolve(globals)?;
+    let tls = TlsFlags {
+        cacert: args.dest_cacert.clone(),
+        cert: args.dest_cert.clone(),
+        key: args.dest_key.clone(),
+        skips_verification: false,
+        is_required: !args.dest_insecure_transport,
+    };
     let destination = Settings {
+        tls: tls.load()?,
         endpoints: split_endpoints(&[word.to_string_lossy().into_owned()]),
         user: credentials(args.dest_user.clone(), args.dest_password.clone())?,
         ..source.clone()
     };
-    for (flag, value) in [
-        ("--dest-cert", &args.dest_cert),
-        ("--dest-key", &args.dest_key),
-        ("--dest-cacert", &args.dest_cacert),
-    ] {
-        if !value.is_empty() {
-            return Err(unsupported(flag));
-        }
-    }
-    if !args.dest_insecure_transport {
-        return Err(unsupported("--dest-insecure-transport=false"));
-    }
     let prefix = bytes(&args.prefix);
     let new_prefix = match (args.no_dest_prefix, args.dest_prefix.is_empty()) {
         (true, false) => {

@@ -220,7 +220,7 @@ impl Servers {
     /// Parses the endpoints.
     ///
     /// # Errors
-    /// There are none, or one is malformed or needs TLS.
+    /// There are none, or one is malformed.
     pub fn new(settings: &Settings, endpoints: &[String]) -> Result<Servers, Failure> {
         let targets = endpoints.iter().map(|endpoint| Target::new(endpoint, settings));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;

@@ -7,6 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use raft_net::socket::{Socket, host_of_unix_socket};
+use raft_net::tls::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
@@ -15,13 +17,11 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower_service::Service;
 
 use crate::failure::{Exit, Failure, innermost};
-use crate::settings::{Settings, unsupported};
+use crate::settings::{Settings, TlsFlags};
 
-/// The default port of an endpoint.
+/// The default ports of an endpoint.
 const HTTP_PORT: u16 = 80;
-
-/// The prefix of URLs of Unix sockets.
-const UNIX: &str = "unix://";
+const HTTPS_PORT: u16 = 443;
 
 /// The address of a server.
 #[derive(Clone, Debug)]
@@ -37,40 +37,51 @@ pub struct Target {
     pub name: String,
     endpoint: Endpoint,
     address: Address,
+    tls: Option<Tls>,
     dial_timeout: Duration,
 }
 
 impl Target {
-    /// Parses an endpoint.
+    /// Parses an endpoint. As in etcdctl, `https` and `unixs` always use TLS, `http` never does, and
+    /// the others use it if a flag asks for it.
     ///
     /// # Errors
-    /// It is malformed, or needs TLS.
+    /// It is malformed.
     pub fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
-        if name.starts_with("https://") || name.starts_with("unixs://") {
-            return Err(unsupported(&format!("the endpoint {name}")));
-        }
-        let url = if name.contains("://") { name.to_owned() } else { format!("http://{name}") };
+        let (scheme, address) = name.split_once("://").unwrap_or(("", name));
         let malformed = |reason: &str| {
             Failure::new(Exit::BadArguments, format!("the endpoint {name} is no address: {reason}"))
-                .with_hint("endpoints look like 127.0.0.1:2379, http://host:2379 or unix:///path")
+                .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
+        let tls = match scheme {
+            "http" => None,
+            "https" | "unixs" if settings.tls.is_none() => {
+                TlsFlags { is_required: true, ..TlsFlags::default() }.load()?
+            }
+            "" | "https" | "unix" | "unixs" => settings.tls.clone(),
+            _ => return Err(malformed("only http, https, unix and unixs are known")),
+        };
+        let is_tls = tls.is_some();
         let target = |endpoint: Endpoint, address| Target {
             name: name.to_owned(),
             endpoint: endpoint
                 .http2_keep_alive_interval(settings.keepalive_time)
                 .keep_alive_timeout(settings.keepalive_timeout),
             address,
+            tls,
             dial_timeout: settings.dial_timeout,
         };
-        if let Some(path) = name.strip_prefix(UNIX) {
-            // The host name that is sent to a server on a Unix socket.
-            let endpoint = Endpoint::from_static("http://localhost");
-            return Ok(target(endpoint, Address::Unix(path.to_owned())));
+        let is_unix = scheme.starts_with("unix");
+        let authority = if is_unix { "localhost" } else { address };
+        // With `https`, tonic would do a handshake of its own. The server sees only the origin.
+        let endpoint = Endpoint::from_shared(format!("http://{authority}"));
+        let mut endpoint = endpoint.map_err(|error| malformed(&innermost(&error)))?;
+        if is_tls && let Ok(origin) = format!("https://{authority}").parse() {
+            endpoint = endpoint.origin(origin);
         }
-        if !url.starts_with("http://") {
-            return Err(malformed("only http:// and unix:// are known"));
+        if is_unix {
+            return Ok(target(endpoint, Address::Unix(address.to_owned())));
         }
-        let endpoint = Endpoint::from_shared(url).map_err(|error| malformed(&innermost(&error)))?;
         let uri = endpoint.uri();
         let host = uri.host().filter(|host| !host.is_empty());
         let host = host.ok_or_else(|| malformed("it has no host"))?;
@@ -78,6 +89,7 @@ impl Target {
         let rest = uri.authority().map_or("", |authority| authority.as_str());
         let rest = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         let port = match rest.strip_prefix(host).unwrap_or_default() {
+            "" if is_tls => HTTPS_PORT,
             "" => HTTP_PORT,
             _ => uri.port_u16().ok_or_else(|| malformed("its port is no number up to 65535"))?,
         };
@@ -102,16 +114,23 @@ impl Target {
     /// # Errors
     /// Why it cannot be read, as text.
     pub async fn fetch_page(&self, path: &str) -> Result<String, String> {
-        let page = match &self.address {
-            Address::Tcp(host, port) => {
-                fetch(TcpStream::connect((host.as_str(), *port)).await, path).await
-            }
-            Address::Unix(socket) => fetch(UnixStream::connect(socket).await, path).await,
+        let (socket, host) = self.open_socket().await?;
+        let page = match &self.tls {
+            Some(tls) => fetch(tls.connect(socket, host, "http/1.1").await, path).await,
+            None => fetch(Ok(socket), path).await,
         };
         page.map_err(|error| innermost(&error))
     }
 
     async fn open(&self) -> Result<Channel, String> {
+        let (socket, host) = self.open_socket().await?;
+        let Some(tls) = &self.tls else { return self.open_channel(socket).await };
+        let stream = tls.connect(socket, host, "h2").await;
+        self.open_channel(stream.map_err(|error| format!("TLS failed: {error}"))?).await
+    }
+
+    /// Connects. Also returns the host that the server's certificate must have.
+    async fn open_socket(&self) -> Result<(Socket, &str), String> {
         match &self.address {
             Address::Tcp(host, port) => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await;
@@ -122,11 +141,11 @@ impl Target {
                     _ => innermost(&error),
                 })?;
                 stream.set_nodelay(true).map_err(|error| innermost(&error))?;
-                self.open_channel(stream).await
+                Ok((Socket::Left(stream), host))
             }
             Address::Unix(path) => {
-                let stream = UnixStream::connect(path).await;
-                self.open_channel(stream.map_err(|error| innermost(&error))?).await
+                let stream = UnixStream::connect(path).await.map_err(|error| innermost(&error))?;
+                Ok((Socket::Right(stream), host_of_unix_socket(path)))
             }
         }
     }
@@ -137,18 +156,20 @@ impl Target {
     {
         let (stream, protocol) = DetectingStream::new(stream);
         let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
-        let channel = channel.map_err(|error| innermost(&error))?;
         match protocol.await {
-            Ok(Protocol::Http2) => Ok(channel),
+            Ok(Protocol::Http2) => channel.map_err(|error| innermost(&error)),
             Ok(Protocol::Tls) => {
-                Err("it asks for TLS, which kvctl does not speak yet: name a port without it"
-                    .to_owned())
+                Err("it asks for TLS: use https://, and --cacert for a private CA".to_owned())
             }
             Ok(Protocol::Http1) => {
                 Err("it speaks HTTP/1 only: is this the port for clients?".to_owned())
             }
             Ok(Protocol::Other) => {
                 Err("it does not speak HTTP/2: is this the port for clients?".to_owned())
+            }
+            Err(_) if self.tls.is_some() => {
+                Err("it closed the connection after the TLS handshake: does it accept --cert?"
+                    .to_owned())
             }
             Err(_) => Err("it took the connection and closed it again".to_owned()),
         }

@@ -20,6 +20,7 @@ mod node;
 // The clients' and the node's tests share the parser and the first list.
 #[path = "../../../node/tests/process/etcdctl/script.rs"]
 mod script;
+mod tls;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

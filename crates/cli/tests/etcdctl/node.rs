@@ -36,10 +36,16 @@ pub struct Node {
 impl Node {
     /// Starts a new node, and waits until it serves a linearizable read.
     pub fn start(host: &str) -> Node {
+        Node::start_with(host, &[])
+    }
+
+    /// As [`Node::start`], with more flags.
+    pub fn start_with(host: &str, flags: &[String]) -> Node {
         let folder = TempDir::with_prefix("kvctl-test-").expect("a temporary folder");
         let program =
             env::var_os(OTHER_PROGRAM).map_or_else(|| etcd_tools().join("etcd"), PathBuf::from);
         let mut process = Process::new(spec(&program, host, folder.path()));
+        process.spec_mut().args.extend(flags.iter().map(Into::into));
         process.start().expect("the node starts");
         let mut node = Node { process, _folder: folder };
         let began = Instant::now();

@@ -2,7 +2,8 @@
 //! node.
 //!
 //! - `--host-whitelist`: the host names under which the node may be called. This stops pages that
-//!   let their own name point to the node (DNS rebinding).
+//!   let their own name point to the node (DNS rebinding). With TLS the certificate stops them, so
+//!   the list does not apply.
 //! - `--cors`: the origins whose pages may read the answers.
 //!
 //! gRPC calls are not checked. No web page can send them over HTTP/2, and those that pages send
@@ -21,6 +22,10 @@ use super::{go_grpc, pages};
 const ALL: HeaderValue = HeaderValue::from_static("*");
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
+
+/// Marks a request that came over TLS.
+#[derive(Clone, Copy)]
+pub struct OverTls;
 
 /// The allowed hosts and origins.
 #[derive(Debug)]
@@ -41,7 +46,8 @@ pub async fn check(
         return next.run(request).await;
     }
     let host = host(&request);
-    if !access.hosts.is_empty() && !access.hosts.iter().any(|allowed| allowed == host) {
+    let checks_host = !access.hosts.is_empty() && request.extensions().get::<OverTls>().is_none();
+    if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
         let text = format!(
             "the host {host:?} is not allowed; if it is a name of this node, start the node with \
              --host-whitelist {host:?}"

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use raft_net::listener::Connection;
+use raft_net::listener::{Connection, has_data, socket_of};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -23,6 +23,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tower_service::Service as _;
 
+use super::access::OverTls;
 use super::admission::{RenewalStreams, UnreadBytes};
 use super::metrics::Metrics;
 use super::options::Options;
@@ -82,20 +83,24 @@ impl ConnectionHandler {
     }
 
     /// Serves a connection until it ends. After the stop, only open requests are answered.
-    pub async fn serve(self, stream: Connection) {
+    pub async fn serve(self, mut stream: Connection) {
         let started = tokio::select! {
-            started = timeout(self.head_timeout, has_data(&stream)) => started,
+            started = timeout(self.head_timeout, has_data(&mut stream)) => started,
             () = self.stop.cancelled() => return,
         };
         // The client disconnected, or sent nothing in time.
-        if !matches!(started, Ok(Ok(true))) {
+        if started != Ok(true) || enable_keepalive(&stream).is_err() {
             return;
         }
         let (router, unread) = (self.router, Arc::<UnreadBytes>::default());
         let renewals = RenewalStreams::default();
+        let is_tls = matches!(stream, Either::Right(_));
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&unread));
             request.extensions_mut().insert(renewals.clone());
+            if is_tls {
+                request.extensions_mut().insert(OverTls);
+            }
             router.clone().call(request)
         });
         let (alive, closed) = oneshot::channel();
@@ -121,19 +126,14 @@ impl ConnectionHandler {
     }
 }
 
-/// Waits until the client sends data; `false` if it disconnects instead.
-async fn has_data(stream: &Connection) -> io::Result<bool> {
+fn enable_keepalive(connection: &Connection) -> io::Result<()> {
     use rustix::net::sockopt;
-    match stream {
-        Either::Left(stream) => {
-            sockopt::set_socket_keepalive(stream, true)?;
-            sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
-            sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)?;
-            Ok(stream.peek(&mut [0]).await? == 1)
-        }
-        // A disconnected client is detected by the first read.
-        Either::Right(stream) => stream.readable().await.map(|()| true),
+    if let Either::Left(stream) = socket_of(connection) {
+        sockopt::set_socket_keepalive(stream, true)?;
+        sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
+        sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)?;
     }
+    Ok(())
 }
 
 /// The maximum number of buffered bytes.
@@ -207,6 +207,8 @@ impl<S: AsyncWrite + Unpin> ClientStream<S> {
         }
         // This frees the memory, so that idle connections need none.
         self.buffer = BytesMut::new();
+        // TLS keeps what the socket did not take, until a flush.
+        ready!(Pin::new(&mut self.inner).poll_flush(context))?;
         self.is_due = false;
         if self.pings.is_exceeded() {
             // Only complete frames were written so far. If this one cannot be written immediately,
@@ -280,8 +282,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             context.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_write_buffer(context))?;
-        Pin::new(&mut self.inner).poll_flush(context)
+        self.poll_write_buffer(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -491,7 +492,8 @@ mod tests {
     async fn a_read_writes_the_buffer_first() {
         let (mut client, server) = duplex(64);
         let serving = tokio::spawn(async move {
-            let mut server = ClientStream::new(server, Duration::ZERO);
+            // Like TLS, this stream has a buffer of its own.
+            let mut server = ClientStream::new(tokio::io::BufWriter::new(server), Duration::ZERO);
             server.write_all(b"welcome").await.expect("the client is there");
             server.flush().await.expect("the client is there");
             let mut bytes = [0; 8];

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use kv_statemachine::background::AutoCompaction;
 use raft_core::{Config, Limits, NodeId, SnapshotMeta};
+use raft_net::grpc::Options;
+use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
+use raft_net::tls::Tls;
 use raft_net::{Identity, InvalidAddress, PeerAddress, Transport};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
 use tokio::runtime::Handle;
@@ -49,7 +52,10 @@ pub struct Settings {
     pub token: String,
     pub founders: Vec<Founder>,
     pub advertised: Vec<String>,
-    pub listen_peer: Vec<ListenAddress>,
+    /// With `None`, TLS is required if the node has certificates for peers.
+    pub listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
+    /// The settings of all connections to peers.
+    pub peer_options: Options,
     pub election_timeout: Duration,
     pub heartbeat_interval: Duration,
     pub pre_vote: bool,
@@ -197,6 +203,7 @@ impl<S> NodeBuilder<S> {
             founders: Vec::new(),
             advertised: Vec::new(),
             listen_peer: Vec::new(),
+            peer_options: Options::default(),
             election_timeout: config.election_timeout,
             heartbeat_interval: config.heartbeat_interval,
             pre_vote: true,
@@ -248,13 +255,13 @@ impl<S> NodeBuilder<S> {
     }
 
     /// Adds all members that the cluster is founded with, each by its name and its address, such as
-    /// `10.0.0.1:2380`. See [`NodeBuilder::founder`].
+    /// `10.0.0.1:2380` or `https://10.0.0.1:2380`. See [`NodeBuilder::founder`].
     pub fn founders<N: Into<String>, A: fmt::Display>(
         self,
         members: impl IntoIterator<Item = (N, A)>,
     ) -> Self {
         let add_founder = |builder: Self, (name, address): (N, A)| {
-            builder.founder(name, [format!("http://{address}")])
+            builder.founder(name, [member::peer_url(address)])
         };
         members.into_iter().fold(self, add_founder)
     }
@@ -292,7 +299,38 @@ impl<S> NodeBuilder<S> {
 
     /// Adds an address at which the node listens for its peers. A node without peers needs none.
     pub fn listen_peer(mut self, address: impl Into<ListenAddress>) -> Self {
-        self.common.listen_peer.push(address.into());
+        self.common.listen_peer.push((address.into(), None));
+        self
+    }
+
+    /// As [`NodeBuilder::listen_peer`], and says whether connections to this address use TLS.
+    pub fn listen_peer_with(
+        mut self,
+        address: impl Into<ListenAddress>,
+        encryption: Encryption,
+    ) -> Self {
+        self.common.listen_peer.push((address.into(), Some(encryption)));
+        self
+    }
+
+    /// Requires TLS of peers that connect, and uses it for peers with `https` URLs.
+    ///
+    /// ```no_run
+    /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+    /// use balsa::{Node, Tls, TlsConfig};
+    ///
+    /// let node = Node::builder()
+    ///     .name("a")
+    ///     .founders([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
+    ///     .listen_peer("10.0.0.1:2380".parse::<std::net::SocketAddr>()?)
+    ///     .peer_tls(Tls::load(TlsConfig::mutual("a.pem", "a.key", "ca.pem"))?)
+    ///     .start()
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn peer_tls(mut self, tls: Tls) -> Self {
+        self.common.peer_options.tls = Some(tls);
         self
     }
 
@@ -492,7 +530,12 @@ impl Settings {
                 return Err(StartError::Config(format!("member {name:?} has no peer URL")));
             }
             for url in &founder.peer_urls {
-                url.parse::<PeerAddress>()?;
+                let needs_tls = url.parse::<PeerAddress>()?.is_tls() && self.transport.is_none();
+                if needs_tls && self.peer_options.tls.is_none() {
+                    return Err(StartError::Config(format!(
+                        "{url} needs TLS between peers: set --peer-cert-file and --peer-key-file"
+                    )));
+                }
             }
         }
         let is_own = |founder: &&Founder| founder.name == self.name;

@@ -132,7 +132,7 @@ pub fn check(
     }
 }
 
-/// Checks that the URLs have the form `http://host:port` or `unix://path`, without anything after
+/// Checks that the URLs are `http(s)://host:port` or `unix(s)://path`, without anything after
 /// it. Returns them sorted.
 fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRefusal> {
     if urls.len() > MAX_PEER_URLS || urls.iter().any(|url| url.len() > MAX_URL_BYTES) {
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn invalid_peer_urls_are_refused() {
         let cluster = TestCluster::of(1, &[], &[]);
-        for url in ["", "h9:1", "https://h9:1", "http://h9", "http://h9:1/", "http://h9:1/x"] {
+        for url in ["", "h9:1", "ftp://h9:1", "http://h9", "http://h9:1/", "http://h9:1/x"] {
             assert_eq!(cluster.check(&add(url)), Err(ChangeRefusal::BadUrls), "{url}");
         }
         let nowhere = MemberChange::Add { peer_urls: Vec::new(), is_learner: false };

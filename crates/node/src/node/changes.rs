@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Refusal, RoleName, Status, Step};
-use raft_net::grpc::{ChangeCall, Options, ask_change};
+use raft_net::grpc::{ChangeCall, ask_change};
 use raft_net::{
     ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRefusal, Changed, HashFuture, HashRequest,
     LeaseFuture, LeaseReply, LeaseRequest, MemberChange, MemberService, MemberStatus,
@@ -167,7 +167,8 @@ impl<R: Send + 'static> NodeHandle<R> {
         let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
         let call = ChangeCall { cluster: self.cluster, change: change.clone(), timeout: left };
-        let asking = async move { ask_change(&Options::default(), &addresses, call).await };
+        let options = self.peer_options.clone();
+        let asking = async move { ask_change(&options, &addresses, call).await };
         self.runtime.spawn(asking).await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 

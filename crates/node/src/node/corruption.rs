@@ -91,7 +91,8 @@ async fn compare(client: &Client) -> Result<(), Error> {
     let inner = &client.inner;
     let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
     let (member, cluster, revision) = (inner.member, inner.handle.cluster, view.revision());
-    let others = ask_others(&inner.runtime, &membership, member, cluster, &view, HASH_TIMEOUT);
+    let (runtime, options) = (&inner.runtime, &inner.handle.peer_options);
+    let others = ask_others(runtime, options, &membership, member, cluster, &view, HASH_TIMEOUT);
     let own = client.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
     for member in damaged(&hashes) {
@@ -116,6 +117,7 @@ async fn compare(client: &Client) -> Result<(), Error> {
 /// [`StartError::Inconsistent`] if its data are damaged, or if it is unknown whose are.
 pub async fn check_before_start(
     runtime: &NodeRuntime,
+    options: &Options,
     owner: &Owner,
     view: KvView,
 ) -> Result<(), StartError> {
@@ -126,7 +128,7 @@ pub async fn check_before_start(
     }
     tracing::info!(revision, "starting initial corruption check");
     let (member, cluster, handle) = (owner.node, owner.cluster, runtime.handle());
-    let others = ask_others(&handle, &membership, member, cluster, &view, START_TIMEOUT);
+    let others = ask_others(&handle, options, &membership, member, cluster, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision, &|| false) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
@@ -178,6 +180,7 @@ type Answers = JoinSet<(NodeId, Result<DataHash, DialError>)>;
 /// Asks all members except `member` to hash their data up to the revision of a view.
 fn ask_others(
     runtime: &Handle,
+    options: &Options,
     membership: &Membership,
     member: NodeId,
     cluster: u64,
@@ -187,9 +190,9 @@ fn ask_others(
     let request = HashRequest { revision: view.revision(), applied: view.applied().index };
     let mut answers = JoinSet::new();
     for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
-        let ask = async move {
-            (peer.id, ask_hash(&Options::default(), &peer, cluster, request, limit).await)
-        };
+        let options = options.clone();
+        let ask =
+            async move { (peer.id, ask_hash(&options, &peer, cluster, request, limit).await) };
         answers.spawn_on(ask, runtime);
     }
     answers

@@ -75,7 +75,7 @@ pub async fn begin(
     }
     let answered = match settings.transport {
         Some(_) => Vec::new(),
-        None => ask_peers(runtime, identity, peers(membership)).await,
+        None => ask_peers(runtime, settings, identity, peers(membership)).await,
     };
     let answered: Vec<NodeId> = answered.into_iter().map(|(id, _)| id).collect();
     let runs = |id| !is_other(id) || answered.contains(&id);

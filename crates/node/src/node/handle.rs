@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Refusal};
 use raft_net::MemberStatus;
-use raft_net::grpc::GrpcTransport;
+use raft_net::grpc::{GrpcTransport, Options};
 use tokio::runtime::Handle;
 
 use super::change_rules::ChangePolicy;
@@ -37,6 +37,8 @@ pub struct NodeHandle<R> {
     pub change_lock: tokio::sync::Mutex<()>,
     /// Empty if the node has no gRPC transport, or has ended.
     pub transport: Weak<GrpcTransport>,
+    /// The settings of connections to peers.
+    pub peer_options: Options,
     pub records: Arc<dyn MemberRecords>,
     /// Answers other members' requests about the key-value store. Set after the start of a node that
     /// has one.

@@ -40,7 +40,7 @@ pub async fn find_own_id(
     settings: &Settings,
     own: &Founder,
 ) -> Result<(Owner, ClusterMembers), StartError> {
-    let mut answers = ask_founders(runtime, &settings.founders, own);
+    let mut answers = ask_founders(runtime, &settings.peer_options, &settings.founders, own);
     let mut failures = Vec::new();
     let mut mismatch = None;
     while let Some(answer) = answers.join_next().await {
@@ -74,6 +74,7 @@ pub async fn find_own_id(
 /// Asks for the members of the cluster, at all addresses of the other founders at the same time.
 pub fn ask_founders(
     runtime: &Handle,
+    options: &Options,
     founders: &[Founder],
     own: &Founder,
 ) -> JoinSet<(Result<ClusterMembers, DialError>, PeerAddress)> {
@@ -82,7 +83,8 @@ pub fn ask_founders(
     for url in others.flat_map(|founder| &founder.peer_urls) {
         // All URLs are valid: the settings were checked.
         let Ok(address) = url.parse::<PeerAddress>() else { continue };
-        let asking = async move { (ask_members(&Options::default(), &address).await, address) };
+        let options = options.clone();
+        let asking = async move { (ask_members(&options, &address).await, address) };
         answers.spawn_on(asking, runtime);
     }
     answers
@@ -179,16 +181,18 @@ pub async fn check_founding(
     if settings.transport.is_some() {
         return Ok(());
     }
-    check_no_running_cluster(runtime, &settings.founders, own, founding).await
+    let options = &settings.peer_options;
+    check_no_running_cluster(runtime, options, &settings.founders, own, founding).await
 }
 
 async fn check_no_running_cluster(
     runtime: &Handle,
+    options: &Options,
     founders: &[Founder],
     own: &Founder,
     founding: &Owner,
 ) -> Result<(), StartError> {
-    let mut answers = ask_founders(runtime, founders, own);
+    let mut answers = ask_founders(runtime, options, founders, own);
     while let Some(answer) = answers.join_next().await {
         if let Ok((Ok(reported), address)) = answer
             && let Some(first) = steps_before_joining(&reported, own, founding)
@@ -238,6 +242,7 @@ fn steps_before_joining(
 /// Logs an error if another cluster is running, until the node's own cluster is founded.
 pub async fn watch_for_other_cluster<R: Send + 'static>(
     replica: ReplicaHandle<R>,
+    options: Options,
     founders: Vec<Founder>,
     own: Founder,
     founding: Owner,
@@ -248,7 +253,9 @@ pub async fn watch_for_other_cluster<R: Send + 'static>(
         if replica.status().commit > Index::ZERO {
             return;
         }
-        if let Err(error) = check_no_running_cluster(&runtime, &founders, &own, &founding).await {
+        if let Err(error) =
+            check_no_running_cluster(&runtime, &options, &founders, &own, &founding).await
+        {
             tracing::error!(%error, "this member waits in vain");
         }
     }
@@ -279,7 +286,7 @@ pub async fn is_folder_abandoned(
     // folder may hold the vote of a new member that still waits for its first entries. So it is
     // cleared only if a peer knows that its member was removed.
     if joined.cluster == identity.cluster {
-        let answers = ask_peers(runtime, identity, peers_of(&reported.members)).await;
+        let answers = ask_peers(runtime, settings, identity, peers_of(&reported.members)).await;
         if !answers.iter().any(|(_, folder)| folder.is_removed) {
             return false;
         }
@@ -308,7 +315,7 @@ pub async fn check_unknown_to_peers(
         return Ok(());
     }
     for (answered_by, LostDataFolder { storage_id, is_removed, .. }) in
-        ask_peers(runtime, identity, others).await
+        ask_peers(runtime, settings, identity, others).await
     {
         if is_removed {
             let (member, answered_by) = (identity.node.0, answered_by.0);
@@ -330,14 +337,14 @@ pub async fn check_unknown_to_peers(
 /// Members that cannot be reached are left out.
 pub async fn ask_peers(
     runtime: &NodeRuntime,
+    settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
 ) -> Vec<(NodeId, LostDataFolder)> {
     let mut answers = JoinSet::new();
     for Peer { id, addresses, .. } in others.into_iter().filter(|peer| peer.id != identity.node) {
-        let identity = *identity;
+        let (identity, options) = (*identity, settings.peer_options.clone());
         let asking = async move {
-            let options = Options::default();
             let answer = timeout(
                 ANSWER_TIMEOUT,
                 ask_about_lost_data_folder(&identity, &options, id, &addresses),
@@ -377,7 +384,8 @@ impl ResolvedUrls {
 
     fn is_same(&self, one: &str, other: &str) -> bool {
         let overlap = || Some(!self.0.get(one)?.is_disjoint(self.0.get(other)?));
-        one == other || overlap().unwrap_or(false)
+        let has_same_scheme = one.split(':').next() == other.split(':').next();
+        one == other || (has_same_scheme && overlap().unwrap_or(false))
     }
 }
 
@@ -386,7 +394,7 @@ async fn look_up(urls: Vec<String>) -> ResolvedUrls {
     let mut resolved = ResolvedUrls::default();
     for url in urls {
         // URLs of Unix sockets have no host.
-        let Some(host) = url.strip_prefix("http://") else { continue };
+        let Some(("http" | "https", host)) = url.split_once("://") else { continue };
         let addresses = loop {
             let error = match lookup_host(host.trim_end_matches('/')).await {
                 Ok(addresses) => break addresses.collect(),

@@ -14,8 +14,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use raft_core::{Config, Incarnation, Index, Membership, NodeId, RoleName, SnapshotMeta};
-use raft_net::grpc::{GrpcTransport, Options};
+use raft_net::grpc::GrpcTransport;
+use raft_net::listener::Encryption;
 use raft_net::socket::{BoundSocket, ListenAddress};
+use raft_net::tls::Tls;
 use raft_net::{Identity, MemberService, Transport};
 use raft_storage::files::SimFiles;
 use raft_storage::memory::{MemoryLog, MemoryLogDisk};
@@ -224,6 +226,7 @@ impl Opened {
                 policy: settings.policy,
                 change_lock: tokio::sync::Mutex::new(()),
                 transport: net.grpc(),
+                peer_options: settings.peer_options.clone(),
                 records,
                 client: OnceLock::new(),
                 status: OnceLock::new(),
@@ -239,11 +242,13 @@ impl Opened {
             if let Net::Grpc(transport) = &net {
                 sockets.serve(
                     transport,
+                    settings.peer_options.tls.as_ref(),
                     NodeMemberService(Arc::downgrade(&handle)),
                     &runtime.handle(),
                 )?;
+                let (options, founders) = (settings.peer_options, settings.founders);
                 let watching =
-                    join::watch_for_other_cluster(replica.handle(), settings.founders, own, owner);
+                    join::watch_for_other_cluster(replica.handle(), options, founders, own, owner);
                 runtime.handle().spawn(watching);
             }
             Ok((handle, net))
@@ -439,8 +444,8 @@ fn create_transport<R: Send + 'static>(
     if !has_address {
         return Ok(Net::Alone);
     }
-    let events = replica.events();
-    let transport = GrpcTransport::new(&runtime.handle(), identity, Options::default(), events);
+    let (options, events) = (settings.peer_options.clone(), replica.events());
+    let transport = GrpcTransport::new(&runtime.handle(), identity, options, events);
     Ok(Net::Grpc(Arc::new(transport)))
 }
 
@@ -458,7 +463,7 @@ const BACKLOG: u32 = 128;
 /// Sockets that are bound to the addresses for peers. They do not listen until the node can answer,
 /// so peers that connect are refused and know that the node is down. Otherwise they would wait for
 /// a restarting leader before they elect another one.
-pub struct PeerSockets(Vec<(ListenAddress, BoundSocket)>);
+pub struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
 
 impl PeerSockets {
     /// Binds the sockets. There are none if the embedding program supplied the transport.
@@ -470,8 +475,12 @@ impl PeerSockets {
             let text = "a node with peers needs an address to listen for them";
             return Err(StartError::Config(text.to_owned()));
         }
-        let bind = |address: &ListenAddress| {
-            let bound = address.bind().and_then(|socket| Ok((socket.address()?, socket)));
+        let has_tls = settings.peer_options.tls.is_some();
+        let default = if has_tls { Encryption::Required } else { Encryption::Off };
+        let bind = |(address, encryption): &(ListenAddress, Option<Encryption>)| {
+            let encryption = encryption.unwrap_or(default);
+            let bound =
+                address.bind().and_then(|socket| Ok((socket.address()?, socket, encryption)));
             bound.map_err(|error| StartError::Listen { address: address.clone(), error })
         };
         let bound: Result<Vec<_>, StartError> = settings.listen_peer.iter().map(bind).collect();
@@ -487,13 +496,14 @@ impl PeerSockets {
     pub fn serve<R: Send + 'static>(
         self,
         transport: &GrpcTransport,
+        tls: Option<&Tls>,
         service: NodeMemberService<R>,
         runtime: &Handle,
     ) -> Result<(), StartError> {
         let service: Arc<dyn MemberService> = Arc::new(service);
         let _entered = runtime.enter();
-        for (address, socket) in self.0 {
-            let listener = socket.listen(BACKLOG);
+        for (address, socket, encryption) in self.0 {
+            let listener = socket.listen(BACKLOG).and_then(|plain| plain.with_tls(tls, encryption));
             let served =
                 listener.and_then(|listener| transport.serve(listener, Arc::clone(&service)));
             served.map_err(|error| StartError::Listen { address, error })?;
@@ -508,7 +518,7 @@ impl fmt::Display for PeerSockets {
             return f.write_str("nowhere");
         }
         let addresses: Vec<String> =
-            self.0.iter().map(|(address, _)| address.to_string()).collect();
+            self.0.iter().map(|(address, ..)| address.to_string()).collect();
         f.write_str(&addresses.join(","))
     }
 }

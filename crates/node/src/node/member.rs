@@ -23,6 +23,12 @@ pub struct Founder {
     pub peer_urls: Vec<String>,
 }
 
+/// The URL of an address. Without a scheme, it is `http`.
+pub fn peer_url(address: impl ToString) -> String {
+    let address = address.to_string();
+    if address.contains("://") { address } else { format!("http://{address}") }
+}
+
 /// The id of a founding member: the first 8 bytes, big-endian, of the SHA-1 hash of its sorted peer
 /// URLs and the cluster token.
 pub fn member_id(peer_urls: &[String], token: &str) -> NodeId {

@@ -181,7 +181,8 @@ async fn start(builder: NodeBuilder) -> Result<Node, StartError> {
     let reader = machine.reader();
     // An incomplete state is replaced by a snapshot.
     if kv_settings.corruption_checks.at_start && !machine.install_unfinished() {
-        corruption::check_before_start(&opened.runtime, &opened.owner, reader.view()).await?;
+        let (runtime, options) = (&opened.runtime, &opened.settings.peer_options);
+        corruption::check_before_start(runtime, options, &opened.owner, reader.view()).await?;
     }
     let describe = || {
         let view = reader.view();

@@ -45,5 +45,6 @@ mod partitions;
 #[path = "../driver/support/random.rs"]
 mod random;
 mod requests;
+mod tls;
 mod versions;
 mod watches;

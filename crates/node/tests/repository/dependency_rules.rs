@@ -123,11 +123,11 @@ const RULES: &[Rule] = &[
         ours: &["balsa-proto"],
         others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
     },
-    // The command-line client knows only the protocol of the nodes.
+    // The command-line client knows the protocol of the nodes, and shares their TLS (ADR 19).
     Rule {
         package: "balsa-cli",
         features: DEFAULT_FEATURES,
-        ours: &["balsa-proto"],
+        ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-net", "balsa-raft-storage"],
         others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
     },
     // Users copy the examples. These must not need a C++ compiler.

@@ -7,23 +7,31 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::peer_client::PeerClient;
 use raft_core::{Incarnation, NodeId};
+use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_stream::Stream;
-use tonic::transport::{Channel, Endpoint};
+use tokio_util::either::Either;
+use tonic::codegen::BoxFuture;
+use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Status, Streaming};
+use tower_service::Service;
 
 use super::Options;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
-use crate::address::PeerAddress;
+use crate::address::{Address, PeerAddress};
 use crate::codec::{self, DecodeError};
 use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, Welcome};
+use crate::socket::{Socket, host_of_unix_socket};
+use crate::tls::ClientStream;
 
 /// Why a peer could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -221,19 +229,69 @@ pub(super) async fn connect(
     address: &PeerAddress,
     options: &Options,
 ) -> Result<PeerClient<Channel>, DialError> {
-    let endpoint = Endpoint::from_shared(address.url())
-        .map_err(|error| DialError::Unreachable(error.to_string()))?
-        .connect_timeout(options.connect_timeout)
-        .tcp_nodelay(true)
+    // The connector ignores this URL.
+    let endpoint = Endpoint::from_static("http://peer")
         .initial_stream_window_size(options.window_bytes)
         .initial_connection_window_size(options.window_bytes)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
-    let channel = endpoint.connect().await.map_err(|error| why_unreachable(&error))?;
+    let connector = Connector { address: address.clone(), options: options.clone() };
+    let channel = endpoint.connect_with_connector(connector).await;
+    let channel = channel.map_err(|error| why_unreachable(&error))?;
     Ok(PeerClient::new(channel)
         .max_decoding_message_size(options.max_frame_bytes)
         .max_encoding_message_size(super::message_limit(options)))
+}
+
+/// Opens connections to one address, for tonic.
+#[derive(Clone)]
+struct Connector {
+    address: PeerAddress,
+    options: Options,
+}
+
+type PeerStream = TokioIo<Either<Socket, ClientStream>>;
+
+impl Connector {
+    async fn open(self) -> io::Result<PeerStream> {
+        let Options { connect_timeout, handshake_timeout, tls, .. } = self.options;
+        let (socket, host) = match &self.address.address {
+            Address::Tcp { host, .. } => {
+                // It tries all addresses of a host name within the time limit.
+                let mut tcp = HttpConnector::new();
+                tcp.set_connect_timeout(Some(connect_timeout));
+                tcp.set_nodelay(true);
+                let uri = format!("http://{}", self.address).parse().map_err(io::Error::other)?;
+                let stream = tcp.call(uri).await.map_err(io::Error::other)?;
+                (Either::Left(stream.into_inner()), host.trim_matches(['[', ']']))
+            }
+            Address::Unix(path) => {
+                (Either::Right(UnixStream::connect(path).await?), host_of_unix_socket(path))
+            }
+        };
+        if !self.address.is_tls() {
+            return Ok(TokioIo::new(Either::Left(socket)));
+        }
+        let no_tls = "the address needs TLS, and this node has no certificate for peers";
+        let tls = tls.ok_or_else(|| io::Error::other(no_tls))?;
+        let stream = timeout(handshake_timeout, tls.connect(socket, host, "h2")).await??;
+        Ok(TokioIo::new(Either::Right(stream)))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = PeerStream;
+    type Error = io::Error;
+    type Future = BoxFuture<PeerStream, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        Box::pin(self.clone().open())
+    }
 }
 
 /// The error of the system call is the innermost source of tonic's and hyper's errors.
@@ -268,7 +326,10 @@ pub(super) fn no_address() -> DialError {
 }
 
 pub(super) fn from_status(status: Status) -> DialError {
-    DialError::Unreachable(format!("{:?}: {}", status.code(), status.message()))
+    // If the connection failed, the source says why; for example, a certificate was refused.
+    let cause = status.source().map(|source| format!(" ({})", why_unreachable(source)));
+    let cause = cause.unwrap_or_default();
+    DialError::Unreachable(format!("{:?}: {}{cause}", status.code(), status.message()))
 }
 
 /// What a connection sends: the handshake, then, once the peer has accepted it, the frames in the

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::peer_client::PeerClient;
 use raft_core::NodeId;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
@@ -21,6 +22,7 @@ use super::shared::Shared;
 use crate::Backoff;
 use crate::address::PeerAddress;
 use crate::frame::Lane;
+use crate::tls::Tls;
 use crate::transport::TransportEvent;
 
 /// The interval of round-trip measurements.
@@ -38,7 +40,7 @@ pub struct LaneTask {
     /// The peer's name in log messages.
     pub label: String,
     /// Its addresses.
-    pub addresses: Vec<PeerAddress>,
+    pub addresses: watch::Receiver<Vec<PeerAddress>>,
     /// Which lane.
     pub lane: Lane,
     /// The frames to send.
@@ -82,11 +84,12 @@ impl LaneTask {
             }
             // This attempt is the answer to all redial requests so far.
             redial_requests.mark_unchanged();
+            let outdated = self.next_change();
             match self.dial().await {
                 Ok(session) => {
                     outage = Outage::default();
                     let since = Instant::now();
-                    self.serve(session).await;
+                    self.serve(session, outdated).await;
                     // A peer that closes the connection immediately must not cause a loop without
                     // pauses.
                     if since.elapsed() >= options.backoff_max {
@@ -97,7 +100,7 @@ impl LaneTask {
                     self.drop_queue();
                     if self.lane == Lane::Urgent && outage.should_log(&error, Instant::now()) {
                         let urls: Vec<String> =
-                            self.addresses.iter().map(PeerAddress::url).collect();
+                            self.addresses.borrow().iter().map(PeerAddress::url).collect();
                         tracing::warn!(peer = self.label, ?urls, %error, "peer cannot be reached");
                     }
                     if let DialError::Refused { by_peer, error } = error {
@@ -138,7 +141,8 @@ impl LaneTask {
         let processes = &self.shared.processes;
         let start = processes.begin_dial();
         let call = self.shared.call(self.peer);
-        let addresses = self.shared.reported_addresses.with_reported(self.peer, &self.addresses);
+        let addresses =
+            self.shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
         let result = call.open_lane(&addresses, self.lane, &self.queue, &self.counters).await;
         match &result {
             Ok(session) => {
@@ -160,8 +164,27 @@ impl LaneTask {
         result
     }
 
-    /// Sends frames until the lane ends.
-    async fn serve(&self, mut session: Session) {
+    /// The returned future is ready once the peer's addresses or this node's TLS files have changed.
+    fn next_change(&self) -> impl Future<Output = ()> {
+        let mut addresses = self.addresses.clone();
+        addresses.mark_unchanged();
+        let reload = self.shared.options.tls.as_ref().map(Tls::next_reload);
+        let reload = async {
+            match reload {
+                Some(reload) => reload.await,
+                None => pending().await,
+            }
+        };
+        async move {
+            tokio::select! {
+                Ok(()) = addresses.changed() => {}
+                () = reload => {}
+            }
+        }
+    }
+
+    /// Sends frames until the lane ends, or until `outdated` asks for a new connection.
+    async fn serve(&self, mut session: Session, outdated: impl Future<Output = ()>) {
         let stream = self.shared.opened(&session.welcome.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
@@ -178,6 +201,16 @@ impl LaneTask {
             },
             () = stream.wait_until_cut() => {
                 "the peer's process has ended or was refused".to_owned()
+            }
+            () = outdated => {
+                // This ends the stream of frames. The peer ends its replies when it has read them
+                // all. Further frames wait in the queue, so they stay in order.
+                self.queue.next_connection();
+                let limit = self.shared.options.drain_timeout;
+                if let Ok(Ok(None)) = timeout(limit, session.replies.message()).await {
+                    return self.set_client(None);
+                }
+                "its addresses or certificates have changed".to_owned()
             }
             never = self.measure(&mut session.client), if self.lane == Lane::Urgent => {
                 match never {}

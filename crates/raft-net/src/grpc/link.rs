@@ -26,7 +26,7 @@ pub struct Link {
     peer: NodeId,
     /// The peer's name in log messages.
     label: String,
-    addresses: Vec<PeerAddress>,
+    addresses: watch::Sender<Vec<PeerAddress>>,
     /// The id of the peer's data folder, as recorded in the membership.
     recorded_storage_id: Mutex<Option<u64>>,
     /// In the order of [`Lane::ALL`].
@@ -66,6 +66,7 @@ impl Link {
             redial_requests: watch::Sender::new(()),
         });
         let counters = shared.counters.of(peer.id);
+        let addresses = watch::Sender::new(peer.addresses.clone());
         let own_tasks = TaskTracker::new();
         let client = OpenClient::default();
         for (lane, handle) in Lane::ALL.into_iter().zip(&lanes) {
@@ -73,7 +74,7 @@ impl Link {
                 shared: Arc::clone(shared),
                 peer: peer.id,
                 label: member_label(peer.id, &peer.name),
-                addresses: peer.addresses.clone(),
+                addresses: addresses.subscribe(),
                 lane,
                 queue: Arc::clone(&handle.queue),
                 redial_requests: handle.redial_requests.subscribe(),
@@ -86,7 +87,7 @@ impl Link {
         Arc::new(Link {
             peer: peer.id,
             label: member_label(peer.id, &peer.name),
-            addresses: peer.addresses.clone(),
+            addresses,
             recorded_storage_id: Mutex::new(peer.storage_id),
             lanes,
             client,
@@ -130,7 +131,8 @@ impl Link {
         }
         let start = shared.processes.begin_dial();
         let call = shared.call(self.peer);
-        let addresses = shared.reported_addresses.with_reported(self.peer, &self.addresses);
+        let addresses =
+            shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
         let outcome = tokio::select! {
             () = self.stop.cancelled() => None,
             outcome = call.ask_incarnation(&addresses) => Some(outcome),
@@ -182,9 +184,12 @@ impl Link {
         &self.label
     }
 
-    /// Whether the link connects to these addresses.
-    pub fn has_addresses(&self, addresses: &[PeerAddress]) -> bool {
-        self.addresses == addresses
+    /// Moves the lanes to these addresses, if they are new.
+    pub fn set_addresses(&self, addresses: &[PeerAddress]) {
+        if *self.addresses.borrow() != addresses {
+            self.addresses.send_replace(addresses.to_vec());
+            self.redial_now();
+        }
     }
 
     /// The id of the peer's data folder, as recorded in the membership.

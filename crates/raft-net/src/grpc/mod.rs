@@ -20,6 +20,9 @@
 //! append delays a heartbeat. The snapshot lane is opened when it is first needed. Frames are
 //! pipelined: none waits for an answer.
 //!
+//! When the peer's addresses or this node's TLS files change, a lane gets a new connection, and no
+//! frame is lost.
+//!
 //! When a lane breaks, it is opened again immediately, then with pauses that double. Frames in its
 //! queue are dropped, and the node is informed. The core then sends again what is still needed. How
 //! an ended process is distinguished from an unreachable one is described in this module's
@@ -52,6 +55,7 @@ use crate::handshake::Identity;
 use crate::leases::{LeaseReply, LeaseRequest};
 use crate::listener::{ConnectionLimit, Listener};
 use crate::members::MemberService;
+use crate::tls::Tls;
 use crate::transport::{Peer, Transport};
 
 pub use counters::PeerCounts;
@@ -84,7 +88,7 @@ pub struct Options {
     pub window_bytes: u32,
     /// The time limit for a TCP connection.
     pub connect_timeout: Duration,
-    /// The time limit for the handshake after that.
+    /// The time limit for each handshake after that: that of TLS, and that of the nodes.
     pub handshake_timeout: Duration,
     /// The pause before the second attempt to reconnect; the first comes immediately. Pauses double
     /// up to `backoff_max`, and each is shortened at random by up to a half.
@@ -100,6 +104,9 @@ pub struct Options {
     pub linger: Duration,
     /// How long a shutdown waits until queued frames are sent.
     pub drain_timeout: Duration,
+    /// The certificates for connections to `https` and `unixs` addresses. For incoming connections,
+    /// see [`Listener::with_tls`].
+    pub tls: Option<Tls>,
 }
 
 impl Default for Options {
@@ -117,6 +124,7 @@ impl Default for Options {
             keepalive_timeout: Duration::from_secs(5),
             linger: Duration::from_secs(10),
             drain_timeout: Duration::from_millis(500),
+            tls: None,
         }
     }
 }
@@ -302,12 +310,12 @@ impl Transport for GrpcTransport {
         for peer in peers.iter().filter(|peer| peer.id != own) {
             leaving.remove(&peer.id);
             match links.get(&peer.id) {
-                Some(link) if link.has_addresses(&peer.addresses) => {
+                Some(link) => {
+                    link.set_addresses(&peer.addresses);
                     link.record_storage_id(peer.storage_id);
                     link.set_leaving(false);
                 }
-                other => {
-                    other.inspect(|link| link.stop());
+                None => {
                     let stop = self.stop.child_token();
                     let link = Link::open(&self.shared, peer, stop, &self.tasks, &self.runtime);
                     links.insert(peer.id, link);

@@ -19,7 +19,6 @@ use raft_core::{Index, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -33,7 +32,7 @@ use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION};
 use crate::leases::MAX_LEASE_REQUESTS;
-use crate::listener::Connection;
+use crate::listener::{Connection, remote_address, socket_of};
 use crate::members::{DataHash, HashRequest, MemberService};
 use crate::transport::TransportEvent;
 
@@ -354,11 +353,7 @@ impl PeerPort {
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
     pub async fn serve(self, stream: Connection) {
-        // A Unix connection has no peer address.
-        let from = match &stream {
-            Either::Left(stream) => stream.peer_addr().ok(),
-            Either::Right(_) => None,
-        };
+        let from = remote_address(socket_of(&stream));
         if let Err(why) = self.serve_http(stream).await {
             self.shared.counters.connections_broken.increment();
             // This is common. Important events are logged with the peer's lanes.

@@ -222,10 +222,14 @@ impl ReportedAddresses {
         self.reported().get(&node).cloned().unwrap_or_default()
     }
 
-    /// The known addresses, followed by the others that the node reported.
+    /// The known addresses, followed by the others that the node reported. If all known ones have
+    /// TLS, those without it are left out. Otherwise an attacker could block the first and answer at
+    /// the second.
     pub fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
         let mut addresses = known.to_vec();
-        addresses.extend(self.get(node).into_iter().filter(|reported| !known.contains(reported)));
+        let allows_plain = known.is_empty() || !known.iter().all(PeerAddress::is_tls);
+        let others = self.get(node).into_iter().filter(|reported| !known.contains(reported));
+        addresses.extend(others.filter(|other| other.is_tls() || allows_plain));
         addresses
     }
 
@@ -259,6 +263,14 @@ mod tests {
         assert_eq!(reported.get(node).len(), 2, "an empty report changes nothing");
         reported.forget(node);
         assert!(reported.get(node).is_empty());
+    }
+
+    #[test]
+    fn a_member_with_tls_is_never_reached_without_it() {
+        let reported = ReportedAddresses::default();
+        reported.record(NodeId(2), &["http://a:1".to_owned(), "https://b:1".to_owned()]);
+        let all = reported.with_reported(NodeId(2), &[address("https://a:1")]);
+        assert_eq!(all, [address("https://a:1"), address("https://b:1")]);
     }
 
     #[test]

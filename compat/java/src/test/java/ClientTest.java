@@ -19,6 +19,7 @@ import io.etcd.jetcd.options.LeaseOption;
 import io.etcd.jetcd.options.PutOption;
 import io.etcd.jetcd.options.WatchOption;
 import io.etcd.jetcd.watch.WatchEvent;
+import java.io.File;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -27,6 +28,7 @@ import java.net.http.HttpResponse.BodyHandlers;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
+import javax.net.ssl.SSLException;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -34,12 +36,29 @@ import org.junit.jupiter.api.Timeout;
 /**
  * Tests the client jetcd. Each test may take as many seconds as the timeout says.
  *
- * <p>compat/run sets the variables ENDPOINTS and MEMBERS, and describes them.
+ * <p>compat/run sets the variables of the environment and describes them.
  */
 @Timeout(60)
 class ClientTest {
-    private static final Client CLIENT = Client.builder().endpoints(System.getenv("ENDPOINTS").split(",")).build();
+    private static final Client CLIENT = connect();
     private static final KV KEYS = CLIENT.getKVClient();
+
+    private static Client connect() {
+        var builder = Client.builder().endpoints(System.getenv("ENDPOINTS").split(","));
+        if (System.getenv("CACERT") == null) {
+            return builder.build();
+        }
+        try {
+            return builder.sslContext(tls -> {
+                tls.trustManager(new File(System.getenv("CACERT")));
+                if (System.getenv("CERT") != null) {
+                    tls.keyManager(new File(System.getenv("CERT")), new File(System.getenv("KEY")));
+                }
+            }).build();
+        } catch (SSLException error) {
+            throw new IllegalStateException(error);
+        }
+    }
 
     @AfterAll
     static void close() {

@@ -10,7 +10,7 @@ use raft_net::grpc::PeerCounts;
 
 use super::{ClientBytes, Registry};
 use crate::api::admission::OpenRequests;
-use crate::{Alarm, LeaseCounts, NodeStatus, WatchCounts, api};
+use crate::{Alarm, LeaseCounts, NodeStatus, TlsStatus, WatchCounts, api};
 
 /// Sets the gauges of the versions. They never change.
 pub fn set_versions(registry: &Registry) {
@@ -97,6 +97,21 @@ pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Al
         let gauge = registry.gauge("etcd_debugging_server_alarms", help, &labels);
         gauge.set(u8::from(raised.contains(alarm)));
     }
+}
+
+/// Sets the metrics about the certificates of a port.
+pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
+    let labels = [("port", port.to_owned())];
+    if let Some(seconds) = status.expires_at {
+        let help = "When this member's certificate expires, in seconds since 1970.";
+        registry.gauge("balsa_tls_certificate_expiry_seconds", help, &labels).set(seconds as f64);
+    }
+    let help = "1 if the TLS files are invalid, so that their previous contents are in use.";
+    registry
+        .gauge("balsa_tls_files_invalid", help, &labels)
+        .set(u8::from(status.has_invalid_files));
+    let help = "Incoming TLS handshakes that failed or timed out.";
+    registry.counter("balsa_tls_handshakes_failed_total", help, &labels).absolute(status.rejected);
 }
 
 /// Sets the metrics of open requests.

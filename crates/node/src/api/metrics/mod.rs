@@ -21,7 +21,7 @@ use super::admission::OpenRequests;
 use crate::driver::Worker;
 use crate::driver::queues::Notice;
 use crate::replica::Observer;
-use crate::{Alarm, Client, NodeStatus};
+use crate::{Alarm, Client, NodeStatus, Tls};
 
 pub use grpc::{Counted, Methods};
 
@@ -98,6 +98,8 @@ pub struct Metrics {
     disk_failures: Counter,
     leader: Mutex<Option<NodeId>>,
     created: Instant,
+    /// The certificates of each port that has any.
+    tls: Vec<(&'static str, Tls)>,
 }
 
 impl Metrics {
@@ -180,14 +182,24 @@ impl Metrics {
             ),
             leader: Mutex::new(None),
             created: Instant::now(),
+            tls: Vec::new(),
             registry,
         }
+    }
+
+    /// Adds metrics about the certificates of a port: `client` or `peer`.
+    pub fn with_tls(mut self, port: &'static str, tls: Option<&Tls>) -> Metrics {
+        self.tls.extend(tls.map(|tls| (port, tls.clone())));
+        self
     }
 
     /// All metrics as text, with the current status of the node.
     pub fn render(&self, client: &Client) -> String {
         let broken = client.peer_connections_broken();
         gauges::set_peer_counters(&self.registry, &client.peer_counts(), broken);
+        for (port, tls) in &self.tls {
+            gauges::set_tls(&self.registry, port, tls.status());
+        }
         self.render_status(&client.status())
     }
 

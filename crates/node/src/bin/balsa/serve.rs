@@ -13,11 +13,13 @@ use std::time::{Duration, Instant};
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server};
 use balsa::driver::Fatal;
 use balsa::replica::Ending;
-use balsa::{Client, ClientLimits, Error, ListenAddress, Node, StartError};
+use balsa::{
+    Client, ClientLimits, Encryption, Error, ListenAddress, Node, StartError, Tls, TlsError,
+};
 use raft_core::StopReason;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::flags::{ClusterState, Settings};
+use crate::flags::{ClusterState, Settings, Sockets};
 use crate::{EXIT_FAILURE, help, ignored};
 
 /// The log message when the node serves reads and writes.
@@ -45,6 +47,8 @@ enum RunError {
     Start(#[from] StartError),
     #[error(transparent)]
     Serve(#[from] ServeError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 pub fn run(settings: Settings) -> ExitCode {
@@ -65,10 +69,16 @@ pub fn run(settings: Settings) -> ExitCode {
 async fn serve(settings: Settings) -> Result<ExitCode, RunError> {
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     raise_file_limit();
-    let listeners = listen(&settings)?;
+    let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
+        .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
+    let (client_tls, peer_tls) = (client_tls?, peer_tls?);
+    let listeners = listen(&settings, client_tls.as_ref())?;
     log_build(&settings);
-    let metrics = Arc::new(Metrics::new(settings.extensive_metrics));
-    let mut starting = pin!(start(&settings, Arc::clone(&metrics)));
+    let metrics = Metrics::new(settings.extensive_metrics)
+        .with_tls("client", client_tls.as_ref())
+        .with_tls("peer", peer_tls.as_ref());
+    let metrics = Arc::new(metrics);
+    let mut starting = pin!(start(&settings, peer_tls, Arc::clone(&metrics)));
     let node = tokio::select! {
         node = &mut starting => node?,
         why = stop.requested() => {
@@ -86,7 +96,8 @@ async fn serve(settings: Settings) -> Result<ExitCode, RunError> {
         }
     };
     let traffic = if settings.listen_http.is_empty() { "grpc+http" } else { "grpc" };
-    let clients = server.addresses()[..settings.listen_client.len()].to_vec();
+    let encryptions = settings.listen_client.iter().map(|(_, encryption)| *encryption);
+    let clients = server.addresses().iter().cloned().zip(encryptions).collect();
     let announcing = tokio::spawn(announce(node.client(), clients, traffic));
     let ended = tokio::select! {
         ended = node.wait() => Some(ended),
@@ -149,7 +160,11 @@ async fn stop_in_time(ending: impl Future<Output = ExitCode>, stop: &mut StopReq
     }
 }
 
-async fn start(settings: &Settings, metrics: Arc<Metrics>) -> Result<Node, StartError> {
+async fn start(
+    settings: &Settings,
+    peer_tls: Option<Tls>,
+    metrics: Arc<Metrics>,
+) -> Result<Node, StartError> {
     let mut builder = Node::builder()
         .name(&settings.name)
         .data_dir(&settings.data_dir)
@@ -174,8 +189,11 @@ async fn start(settings: &Settings, metrics: Arc<Metrics>) -> Result<Node, Start
     if let Some(folder) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(folder);
     }
-    for address in &settings.listen_peer {
-        builder = builder.listen_peer(address.clone());
+    if let Some(tls) = peer_tls {
+        builder = builder.peer_tls(tls);
+    }
+    for (address, encryption) in &settings.listen_peer {
+        builder = builder.listen_peer_with(address.clone(), *encryption);
     }
     for founder in &settings.founders {
         builder = builder.founder(&founder.name, &founder.peer_urls);
@@ -213,7 +231,7 @@ fn options(settings: &Settings) -> Options {
 }
 
 /// Waits until the node serves reads and writes, then logs that and notifies systemd.
-async fn announce(client: Client, addresses: Vec<ListenAddress>, traffic: &'static str) {
+async fn announce(client: Client, sockets: Sockets, traffic: &'static str) {
     while let Err(error) = client.ready().await {
         if error == Error::Stopped {
             return;
@@ -221,30 +239,35 @@ async fn announce(client: Client, addresses: Vec<ListenAddress>, traffic: &'stat
         tracing::warn!(%error, "not ready yet; are enough members up?");
     }
     tracing::info!("{READY}");
-    for address in addresses {
-        tracing::info!(
-            traffic,
-            %address,
-            "serving client traffic insecurely; this is strongly discouraged!"
-        );
+    for (address, encryption) in sockets {
+        let how = match encryption {
+            Encryption::Required => "securely",
+            Encryption::Optional | Encryption::Off => "insecurely; this is strongly discouraged!",
+        };
+        tracing::info!(traffic, %address, "serving client traffic {how}");
     }
     notify_systemd("READY=1");
 }
 
-fn listen(settings: &Settings) -> Result<Listeners, RunError> {
+fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<Listeners, RunError> {
     Ok(Listeners {
-        clients: bind("clients", &settings.listen_client)?,
-        http: bind("clients", &settings.listen_http)?,
-        metrics: bind("metrics", &settings.listen_metrics)?,
+        clients: bind("clients", &settings.listen_client, tls)?,
+        http: bind("clients", &settings.listen_http, tls)?,
+        metrics: bind("metrics", &settings.listen_metrics, tls)?,
     })
 }
 
-fn bind(whom: &'static str, addresses: &[ListenAddress]) -> Result<Vec<Listener>, RunError> {
-    let bind = |address: &ListenAddress| {
-        let listener = address.bind().and_then(|socket| socket.listen(BACKLOG));
+fn bind(
+    whom: &'static str,
+    sockets: &Sockets,
+    tls: Option<&Tls>,
+) -> Result<Vec<Listener>, RunError> {
+    let bind = |(address, encryption): &(ListenAddress, Encryption)| {
+        let listener =
+            address.bind().and_then(|socket| socket.listen(BACKLOG)?.with_tls(tls, *encryption));
         listener.map_err(|error| RunError::Listen { whom, address: address.clone(), error })
     };
-    addresses.iter().map(bind).collect()
+    sockets.iter().map(bind).collect()
 }
 
 /// Raises the limit of open files to the maximum that the system allows. The default is often much

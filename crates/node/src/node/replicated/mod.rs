@@ -261,15 +261,15 @@ impl<S: Replicated> ReplicatedNode<S> {
         self.state.members(&membership).unwrap_or_default()
     }
 
-    /// Adds a member with this address, such as `10.0.0.4:2380`, and returns its id. Then start the
-    /// member with [`NodeBuilder::join_existing`]. This node must listen for peers
+    /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id. Then
+    /// start it with [`NodeBuilder::join_existing`]. This node must listen for peers
     /// ([`NodeBuilder::listen_peer`]).
     ///
     /// # Errors
     ///
     /// See [`ReplicationError`].
     pub async fn add_member(&self, address: impl Display) -> Result<NodeId, ReplicationError> {
-        let peer_urls = vec![format!("http://{address}")];
+        let peer_urls = vec![super::member::peer_url(address)];
         self.change_members(MemberChange::Add { peer_urls, is_learner: false }).await
     }
 
@@ -344,7 +344,8 @@ impl<S: Replicated> NodeBuilder<S> {
         if common.listen_peer.is_empty() && common.founders.len() > 1 {
             let own = common.find_own_founder()?;
             let find = move || own.peer_urls.iter().map(listen_address).collect();
-            common.listen_peer = runtime.blocking::<_, StartError>(find).await?;
+            let addresses = runtime.blocking::<Vec<_>, StartError>(find).await?;
+            common.listen_peer = addresses.into_iter().map(|address| (address, None)).collect();
         }
         let max_command_bytes = common.client_limits.request_bytes;
         let disk = folder::disk_space(&common.data_dir, common.disk_reserve);
@@ -360,7 +361,7 @@ impl<S: Replicated> NodeBuilder<S> {
 
 /// The address to listen at for a member with this peer URL.
 fn listen_address(url: &String) -> Result<ListenAddress, StartError> {
-    if let Some(path) = url.strip_prefix("unix://") {
+    if let Some(("unix" | "unixs", path)) = url.split_once("://") {
         return Ok(ListenAddress::Unix(path.into()));
     }
     let address = url.parse::<PeerAddress>()?.to_string();

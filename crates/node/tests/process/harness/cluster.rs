@@ -52,7 +52,13 @@ impl TestCluster {
         Self::unstarted_on(&programs::balsa(), nodes, args, env)
     }
 
-    fn unstarted_on(program: &Path, nodes: usize, args: &[&str], env: &[(&str, OsString)]) -> Self {
+    /// As [`unstarted`](Self::unstarted), with nodes of another program.
+    pub fn unstarted_on(
+        program: &Path,
+        nodes: usize,
+        args: &[&str],
+        env: &[(&str, OsString)],
+    ) -> Self {
         // The lock is poisoned if an earlier test failed. That does not matter here.
         let guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = TempDir::with_prefix("balsa-process-").expect("a temporary folder");
@@ -78,10 +84,15 @@ impl TestCluster {
 
     /// Waits for a line in a node's log that has all of these words.
     pub async fn wait_for_log(&mut self, node: usize, words: &[&str]) {
+        self.wait_for_log_lines(node, words, 1).await;
+    }
+
+    /// Waits until there are `count` such lines.
+    pub async fn wait_for_log_lines(&mut self, node: usize, words: &[&str], count: usize) {
         let folder = self.folder().to_owned();
-        let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+        let has_all = |line: &&str| words.iter().all(|word| line.contains(word));
         self.until(&format!("a line of the log with {words:?}"), STEP_TIMEOUT, async |_| {
-            Ok(read_log(&folder, node).lines().any(has_all).then_some(()))
+            Ok(read_log(&folder, node).lines().filter(has_all).nth(count - 1).map(drop))
         })
         .await
         .expect("the line comes");

@@ -12,10 +12,9 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use super::FlagError;
 use super::table::{FLAGS, Kind, NO_DISCOVERY, find};
 
-/// The sections whose keys are flags, each with the prefix of these flags. For example, `cert-file`
-/// in the second section means `--peer-cert-file`.
+/// The sections for TLS, each with the name of its port.
 const SECTIONS: [(&str, &str); 2] =
-    [("client-transport-security", ""), ("peer-transport-security", "peer-")];
+    [("client-transport-security", "client"), ("peer-transport-security", "peer")];
 
 /// Keys with which etcd finds its cluster. They are not implemented, and must not be ignored: the
 /// node would found another cluster.
@@ -40,11 +39,19 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
     let keys = file.keys().ok_or("it must hold keys with values")?;
     let mut flags = Flags::new();
     for (key, value) in last_of_each(keys, warnings) {
-        if let Some((_, prefix)) = SECTIONS.iter().find(|(name, _)| *name == key) {
+        if let Some(&(_, port)) = SECTIONS.iter().find(|(name, _)| *name == key) {
             let keys = value.keys().ok_or_else(|| format!("{key} must hold keys with values"))?;
             for (inner, value) in last_of_each(keys, warnings) {
-                if !add(&format!("{prefix}{inner}"), &value, &mut flags)? && value.is_set() {
-                    return Err(format!("{key}: {inner}: TLS is not built yet"));
+                let flag = match (port, inner.as_str()) {
+                    (_, "allowed-cn" | "allowed-hostname") => format!("{port}-cert-{inner}"),
+                    // The addresses of clients are never checked.
+                    ("client", "skip-client-san-verification") => continue,
+                    ("peer", _) | (_, "crl-file") => format!("{port}-{inner}"),
+                    _ => inner.clone(),
+                };
+                // A mistyped key could leave the port unprotected.
+                if !add(&flag, &value, &mut flags)? && value.is_set() {
+                    return Err(format!("{key}: the key {inner} is not known"));
                 }
             }
         } else if !add(&key, &value, &mut flags)? && value.is_set() {
@@ -237,6 +244,7 @@ client-transport-security:
   cert-file: a
 peer-transport-security:
   client-cert-auth: true
+  allowed-cn: [a, b]
 ";
         let expected = flags(&[
             ("name", "n1"),
@@ -246,6 +254,7 @@ peer-transport-security:
             ("grpc-keepalive-timeout", "1000ns"),
             ("cert-file", "a"),
             ("peer-client-cert-auth", "true"),
+            ("peer-cert-allowed-cn", "a,b"),
         ]);
         assert_eq!(parsed(text), (expected, vec![]));
         assert_eq!(parsed(""), (flags(&[]), vec![]));
@@ -312,8 +321,7 @@ peer-transport-security:
             ("[a]", "it must hold keys with values"),
             ("name: {a: b}", "name: the value must be a text"),
             ("client-transport-security: a", "must hold keys with values"),
-            ("client-transport-security: {ca-file: a}", "ca-file: TLS is not built yet"),
-            ("peer-transport-security: {allowed-cn: [a]}", "allowed-cn: TLS is not built yet"),
+            ("client-transport-security: {ca-file: a}", "the key ca-file is not known"),
             ("discovery: http://a/b", "discovery is not built"),
             ("discovery-config: {discovery-endpoints: [a]}", "discovery is not built"),
             ("a: [", ""),

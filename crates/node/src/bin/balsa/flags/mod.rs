@@ -11,6 +11,7 @@ mod dev;
 mod file;
 mod settings;
 mod table;
+mod tls;
 mod values;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use table::{EXPERIMENTAL, Flag, Kind};
 use values::Values;
 
 pub use dev::DevSettings;
-pub use settings::{ClusterState, LogFormat, Settings};
+pub use settings::{ClusterState, LogFormat, Settings, Sockets};
 
 /// What the program should do.
 #[derive(Debug)]
@@ -240,7 +241,6 @@ mod tests {
         assert!(!settings.change_policy.is_strict);
         let has = |end: &str| warnings.iter().any(|warning| warning.ends_with(end));
         assert!(has("the key proxy-failure-wait is not known and has no effect"), "{warnings:?}");
-        assert!(has("--cipher-suites has no effect: TLS is not built yet"), "{warnings:?}");
         assert!(!has("the key discovery is not known and has no effect"), "it is empty");
     }
 
@@ -312,7 +312,7 @@ tls-max-version: 'TLS1.3'
         ];
         assert_eq!(warnings, expected);
         let refused = task("--client-cert-auth", &[]).expect_err("it protects nothing");
-        assert!(refused.to_string().contains("TLS is not built yet"), "{refused}");
+        assert!(refused.to_string().contains("it needs --trusted-ca-file"), "{refused}");
         let (_, warnings) = served("--client-cert-auth=false", &[]);
         assert_eq!(warnings, Vec::<String>::new());
     }

@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use balsa::driver::request::MAX_COMMAND_BYTES;
-use balsa::{AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, ListenAddress};
+use balsa::{
+    AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption, ListenAddress,
+};
 
 use super::FlagError;
+use super::tls::{self, PortTls};
 use super::values::{Url, Values};
 
 /// The maximum election timeout.
@@ -17,6 +20,9 @@ const NEW_CLUSTER_FLAGS: [&str; 3] =
     ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-token"];
 /// The timeout of a request, without the time of two elections.
 const REQUEST_TIME: Duration = Duration::from_secs(5);
+
+/// Addresses to listen at, and whether connections to them use TLS.
+pub type Sockets = Vec<(ListenAddress, Encryption)>;
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,13 +34,17 @@ pub struct Settings {
     /// The folder that etcd would use without `--data-dir`.
     pub etcd_data_dir: Option<PathBuf>,
     /// The addresses to listen at for peers.
-    pub listen_peer: Vec<ListenAddress>,
+    pub listen_peer: Sockets,
     /// The addresses to listen at for clients.
-    pub listen_client: Vec<ListenAddress>,
-    /// The addresses to listen at for plain HTTP.
-    pub listen_http: Vec<ListenAddress>,
+    pub listen_client: Sockets,
+    /// The addresses to listen at for HTTP without gRPC.
+    pub listen_http: Sockets,
     /// The addresses to listen at for metrics and health checks.
-    pub listen_metrics: Vec<ListenAddress>,
+    pub listen_metrics: Sockets,
+    /// TLS for clients, HTTP and metrics.
+    pub client_tls: Option<PortTls>,
+    /// TLS between the members.
+    pub peer_tls: Option<PortTls>,
     /// The URLs that clients get from the list of members.
     pub client_urls: Vec<String>,
     /// The URLs at which peers reach this node.
@@ -159,6 +169,8 @@ impl Settings {
             listen_client: addresses(values, "listen-client-urls")?,
             listen_http: addresses(values, "listen-client-http-urls")?,
             listen_metrics: addresses(values, "listen-metrics-urls")?,
+            client_tls: tls::CLIENT.read(values)?,
+            peer_tls: tls::PEER.read(values)?,
             client_urls: client_urls(values)?,
             advertised: advertised.iter().map(Url::to_string).collect(),
             founders: founders(values, &name, &advertised)?,
@@ -242,16 +254,24 @@ fn times(values: &Values) -> Result<(Duration, Duration), FlagError> {
     Ok((heartbeat, election))
 }
 
-fn peer_addresses(values: &Values) -> Result<Vec<ListenAddress>, FlagError> {
+fn peer_addresses(values: &Values) -> Result<Sockets, FlagError> {
     let addresses = addresses(values, "listen-peer-urls")?;
     if addresses.is_empty() { Err(empty("listen-peer-urls")) } else { Ok(addresses) }
 }
 
-fn addresses(values: &Values, name: &'static str) -> Result<Vec<ListenAddress>, FlagError> {
-    let bind = |url: Url| {
-        url.bind_address().map_err(|why| FlagError::invalid(name, values.text(name), why))
-    };
-    values.urls(name)?.into_iter().map(bind).collect()
+/// An address that is listed both with and without TLS is one socket, which serves both.
+fn addresses(values: &Values, name: &'static str) -> Result<Sockets, FlagError> {
+    let mut sockets = Sockets::new();
+    for url in values.urls(name)? {
+        let address =
+            url.bind_address().map_err(|why| FlagError::invalid(name, values.text(name), why))?;
+        let encryption = if url.is_tls { Encryption::Required } else { Encryption::Off };
+        match sockets.iter_mut().find(|known| known.0 == address && known.1 != encryption) {
+            Some((_, known)) => *known = Encryption::Optional,
+            None => sockets.push((address, encryption)),
+        }
+    }
+    Ok(sockets)
 }
 
 /// The URLs for clients. They must be set if the listen addresses are, since this node cannot know
@@ -340,13 +360,9 @@ fn allowed_origins(values: &Values) -> Result<Vec<String>, FlagError> {
     if ["", "*"].contains(&text) {
         return Ok(vec![]);
     }
-    let check = |origin: &str| {
-        // A page may come over TLS, whatever this node serves.
-        let plain = origin.replacen("https://", "http://", 1);
-        match Url::parse(&plain) {
-            Ok(_) => Ok(origin.to_owned()),
-            Err(why) => Err(FlagError::invalid("cors", text, why)),
-        }
+    let check = |origin: &str| match Url::parse(origin) {
+        Ok(_) => Ok(origin.to_owned()),
+        Err(why) => Err(FlagError::invalid("cors", text, why)),
     };
     text.split(',').map(str::trim).map(check).collect()
 }
@@ -440,7 +456,7 @@ mod tests {
     fn the_defaults_are_those_of_etcd() {
         let settings = settings(&[]).expect("the defaults are valid");
         assert_eq!(settings.data_dir, PathBuf::from("default.balsa"));
-        let at = |port| [ListenAddress::Tcp(([127, 0, 0, 1], port).into())];
+        let at = |port| [(ListenAddress::Tcp(([127, 0, 0, 1], port).into()), Encryption::Off)];
         assert_eq!(
             (&settings.listen_peer[..], &settings.listen_client[..]),
             (&at(2380)[..], &at(2379)[..])
@@ -531,7 +547,7 @@ mod tests {
             (&[("disk-reserve-bytes", "-1")], "no whole number"),
             (&[("listen-client-urls", client)], "--advertise-client-urls is required"),
             (&[("listen-client-urls", "")], "a URL is needed"),
-            (&[("listen-metrics-urls", "https://127.0.0.1:1")], "TLS"),
+            (&[("listen-metrics-urls", "https://127.0.0.1:1")], "it needs --cert-file"),
             (&[("initial-cluster-state", "old")], "one of new, existing"),
             (&[("metrics", "few")], "one of basic, extensive"),
             (&[("log-level", "loud")], "one of debug"),
@@ -596,7 +612,7 @@ mod tests {
         for (given, why) in [
             (cluster("b=http://localhost:2380").as_slice(), "does not have the member \"a\""),
             (cluster("http://a:1").as_slice(), "name=url"),
-            (cluster("a=https://a:1").as_slice(), "TLS"),
+            (cluster("a=ftp://a:1").as_slice(), "scheme"),
             (cluster(&format!("{own},b=http://localhost:2380")).as_slice(), "the same peer URL"),
             (&[("initial-advertise-peer-urls", "http://a:1")], "set --initial-cluster"),
         ] {

@@ -44,7 +44,6 @@ pub enum Role {
 use Kind::{Bool, Number, Text, Time};
 use Role::{Ignored, Implemented, Missing, NoEffect};
 
-const TLS: &str = "TLS is not built yet";
 /// The error for flags with which a node would find its cluster by itself.
 pub const NO_DISCOVERY: &str = "discovery is not built; name the members with --initial-cluster";
 
@@ -196,31 +195,72 @@ pub const FLAGS: &[Flag] = &[
     flag("discovery-insecure-transport", Bool, "true", NoEffect),
     flag("discovery-insecure-skip-tls-verify", Bool, "false", NoEffect),
     // Protection.
-    flag("cert-file", Text, "", Missing(TLS)),
-    flag("key-file", Text, "", Missing(TLS)),
-    flag("client-cert-file", Text, "", Missing(TLS)),
-    flag("client-key-file", Text, "", Missing(TLS)),
-    flag("client-cert-auth", Bool, "false", Missing(TLS)),
-    flag("client-crl-file", Text, "", Missing(TLS)),
-    flag("client-cert-allowed-hostname", Text, "", Missing(TLS)),
-    flag("trusted-ca-file", Text, "", Missing(TLS)),
-    flag("auto-tls", Bool, "false", Missing(TLS)),
-    flag("peer-cert-file", Text, "", Missing(TLS)),
-    flag("peer-key-file", Text, "", Missing(TLS)),
-    flag("peer-client-cert-file", Text, "", Missing(TLS)),
-    flag("peer-client-key-file", Text, "", Missing(TLS)),
-    flag("peer-client-cert-auth", Bool, "false", Missing(TLS)),
-    flag("peer-trusted-ca-file", Text, "", Missing(TLS)),
-    flag("peer-auto-tls", Bool, "false", Missing(TLS)),
-    flag("peer-crl-file", Text, "", Missing(TLS)),
-    flag("peer-cert-allowed-cn", Text, "", Missing(TLS)),
-    flag("peer-cert-allowed-hostname", Text, "", Missing(TLS)),
-    // Certificates are refused, and without one these flags protect nothing.
-    flag("peer-skip-client-san-verification", Bool, "false", Ignored(TLS)),
-    flag("self-signed-cert-validity", Number, "1", Ignored(TLS)),
-    flag("cipher-suites", Text, "", Ignored(TLS)),
-    flag("tls-min-version", Text, "TLS1.2", Ignored(TLS)),
-    flag("tls-max-version", Text, "", Ignored(TLS)),
+    implemented("cert-file", Text, "", "the certificate for https URLs of clients, in PEM"),
+    implemented("key-file", Text, "", "its private key"),
+    implemented("trusted-ca-file", Text, "", "clients need a certificate from one of these CAs"),
+    implemented(
+        "client-cert-auth",
+        Bool,
+        "false",
+        "require client certificates; needs --trusted-ca-file",
+    ),
+    implemented("client-crl-file", Text, "", "revoked certificates of clients"),
+    implemented("client-cert-allowed-cn", Text, "", "common names, one of which a client needs"),
+    implemented(
+        "client-cert-allowed-hostname",
+        Text,
+        "",
+        "hosts, one of which a client's certificate needs",
+    ),
+    implemented("auto-tls", Bool, "false", "make a self-signed certificate for clients"),
+    implemented("peer-cert-file", Text, "", "the certificate for https URLs of members, in PEM"),
+    implemented("peer-key-file", Text, "", "its private key"),
+    implemented("peer-client-cert-file", Text, "", "another certificate for outgoing connections"),
+    implemented("peer-client-key-file", Text, "", "its private key"),
+    implemented(
+        "peer-trusted-ca-file",
+        Text,
+        "",
+        "members need a certificate from one of these CAs",
+    ),
+    implemented(
+        "peer-client-cert-auth",
+        Bool,
+        "false",
+        "require certificates of members; needs --peer-trusted-ca-file",
+    ),
+    implemented("peer-crl-file", Text, "", "revoked certificates of members"),
+    implemented("peer-cert-allowed-cn", Text, "", "common names, one of which a member needs"),
+    implemented(
+        "peer-cert-allowed-hostname",
+        Text,
+        "",
+        "hosts, one of which a member's certificate needs",
+    ),
+    implemented(
+        "peer-skip-client-san-verification",
+        Bool,
+        "false",
+        "let members connect from addresses that their certificates do not have",
+    ),
+    implemented(
+        "peer-auto-tls",
+        Bool,
+        "false",
+        "encrypt between members, without checking who they are",
+    ),
+    implemented("cipher-suites", Text, "", "allowed cipher suites of TLS 1.2: NAME,NAME"),
+    implemented("tls-min-version", Text, "TLS1.2", "TLS1.2 or TLS1.3"),
+    implemented("tls-max-version", Text, "", "TLS1.2 or TLS1.3"),
+    implemented(
+        "self-signed-cert-validity",
+        Number,
+        "1",
+        "years that a self-signed certificate is valid",
+    ),
+    // etcd's gateway connects to its own server with these. Here it calls the services directly.
+    flag("client-cert-file", Text, "", NoEffect),
+    flag("client-key-file", Text, "", NoEffect),
     implemented(
         "cors",
         Text,

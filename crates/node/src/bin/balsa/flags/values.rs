@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use balsa::ListenAddress;
+use raft_net::socket::host_of_unix_socket;
 
 use super::FlagError;
 use super::table::{FEATURES, FLAGS, Kind, Role, find};
@@ -189,11 +190,18 @@ pub fn parse_time(text: &str) -> Option<Duration> {
     if text.is_empty() { None } else { Duration::try_from_secs_f64(seconds).ok() }
 }
 
-/// A URL at which a node listens or is reached: `http://host:port` or `unix://path`.
+/// A URL at which a node listens or is reached: `http://host:port` or `unix://path`, and with TLS
+/// `https://host:port` or `unixs://path`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Url {
+pub struct Url {
+    pub is_tls: bool,
+    address: Address,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Address {
     /// A host and a port.
-    Http { host: String, port: u16 },
+    Tcp { host: String, port: u16 },
     /// The path of a Unix socket. As in etcd, a relative path may look like a host and a port.
     Unix(String),
 }
@@ -202,16 +210,14 @@ impl Url {
     /// Parses a URL. The error says what is wrong.
     pub fn parse(text: &str) -> Result<Url, String> {
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
+        let is_tls = matches!(scheme, "https" | "unixs");
         let rest = match (scheme, rest.strip_prefix("//")) {
-            ("http", Some(rest)) => rest,
-            ("unix", path) => match path.unwrap_or(rest) {
+            ("http" | "https", Some(rest)) => rest,
+            ("unix" | "unixs", path) => match path.unwrap_or(rest) {
                 "" => return Err("the path is missing".to_owned()),
-                path => return Ok(Url::Unix(path.to_owned())),
+                path => return Ok(Url { is_tls, address: Address::Unix(path.to_owned()) }),
             },
-            ("https" | "unixs", _) => {
-                return Err(format!("TLS is not built yet, so {scheme} is refused"));
-            }
-            _ => return Err("URL scheme must be http, as in http://host:2379, or unix".to_owned()),
+            _ => return Err("URL scheme must be http, https, unix, or unixs".to_owned()),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         if rest.contains(['/', '?', '#', '@']) {
@@ -228,7 +234,7 @@ impl Url {
         } else if host.is_empty() || host.contains(char::is_whitespace) {
             return Err("the host is missing".to_owned());
         }
-        Ok(Url::Http { host: host.to_owned(), port })
+        Ok(Url { is_tls, address: Address::Tcp { host: host.to_owned(), port } })
     }
 
     /// Parses URLs separated by commas. Returns them sorted, without duplicates.
@@ -242,12 +248,20 @@ impl Url {
         Ok(urls)
     }
 
+    /// The host name or the IP address, as in a certificate.
+    pub fn host(&self) -> &str {
+        match &self.address {
+            Address::Tcp { host, .. } => host.trim_matches(['[', ']']),
+            Address::Unix(path) => host_of_unix_socket(path),
+        }
+    }
+
     /// The address to listen at. Host names other than `localhost` are refused, since their address
     /// may change.
     pub fn bind_address(&self) -> Result<ListenAddress, String> {
-        let (host, port) = match self {
-            Url::Http { host, port } => (host.as_str(), *port),
-            Url::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
+        let (host, port) = match &self.address {
+            Address::Tcp { host, port } => (host.as_str(), *port),
+            Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
         };
         if let Some(ip) = ip(host) {
             return Ok(SocketAddr::new(ip, port).into());
@@ -269,9 +283,10 @@ fn ip(host: &str) -> Option<IpAddr> {
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Url::Http { host, port } => write!(f, "http://{host}:{port}"),
-            Url::Unix(path) => write!(f, "unix://{path}"),
+        let secure = if self.is_tls { "s" } else { "" };
+        match &self.address {
+            Address::Tcp { host, port } => write!(f, "http{secure}://{host}:{port}"),
+            Address::Unix(path) => write!(f, "unix{secure}://{path}"),
         }
     }
 }
@@ -303,8 +318,6 @@ mod tests {
     fn invalid_urls_are_refused() {
         for (text, why) in [
             ("localhost:2379", "scheme"),
-            ("https://a:1", "TLS"),
-            ("unixs:///a", "TLS"),
             ("unix://", "path"),
             ("ftp://a:1", "scheme"),
             ("http://a", "host:port"),

@@ -1,0 +1,85 @@
+//! Follows the steps in docs/operations.md under load: from plain connections to TLS, then to a new
+//! CA. No write may fail.
+
+use std::process::Command;
+
+use super::certificates::Ca;
+use super::is_answered;
+use crate::harness::{Load, STEP_TIMEOUT, TestCluster, etcd_tools};
+
+/// The number of writes after each step.
+const WRITES: usize = 200;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let load = Load::start("tls", &cluster.endpoints(), 9);
+    let old = Ca::new(cluster.folder(), "ca");
+    old.issue("old-client", &[]);
+
+    for (node, client) in cluster.endpoints().iter().enumerate() {
+        cluster.add_certificates(&old, node);
+        let (plain, tls) = (cluster.peer_url(node), cluster.tls_peer_url(node));
+        let flags = format!(
+            "--listen-peer-urls={plain},{tls} --listen-client-urls=http://{client},https://{client}"
+        );
+        restart(&mut cluster, &load, node, &flags).await;
+    }
+    let url = format!("https://{}", cluster.endpoints()[0]);
+    for node in 0..3 {
+        let (id, tls) = (cluster.id(node).await, cluster.tls_peer_url(node));
+        let args = format!(
+            "--endpoints={url} --cacert=ca.pem --cert=old-client.pem --key=old-client.key \
+             --command-timeout=60s member update {id:x} --peer-urls={tls}"
+        );
+        let mut etcdctl = Command::new(etcd_tools().join("etcdctl"));
+        let output = etcdctl.current_dir(cluster.folder()).args(args.split(' ')).output();
+        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+        load.wait_for_more_writes(WRITES).await;
+    }
+    // The clients of the load have no TLS, so their port stays open for both.
+    for node in 0..3 {
+        let flags = format!("--listen-peer-urls={}", cluster.tls_peer_url(node));
+        restart(&mut cluster, &load, node, &flags).await;
+    }
+    assert_eq!(load.failures(), [""; 0], "on the way to TLS");
+
+    let (new, term) = (Ca::new(cluster.folder(), "new-ca"), cluster.term().await);
+    new.issue("new-client", &[]);
+    new.write("ca.pem", old.pem() + &new.pem());
+    wait_for_reloads(&mut cluster, &load, 1).await;
+    assert!(is_answered(&cluster, &url, "old-client", ""));
+    assert!(is_answered(&cluster, &url, "new-client", ""));
+    (0..3).for_each(|node| cluster.issue_for(&new, node));
+    wait_for_reloads(&mut cluster, &load, 2).await;
+    new.write("ca.pem", new.pem());
+    wait_for_reloads(&mut cluster, &load, 3).await;
+    assert!(!is_answered(&cluster, &url, "old-client", ""));
+    assert!(is_answered(&cluster, &url, "new-client", ""));
+
+    assert_eq!(load.failures(), [""; 0], "on the way to the new CA");
+    assert_eq!(cluster.term().await, term, "there was no election");
+    let record = load.stop().await;
+    println!("{} writes, none failed", record.acknowledged());
+    cluster.verify(&record).await;
+}
+
+/// Restarts a node with more flags. Meanwhile the clients use the other nodes.
+async fn restart(cluster: &mut TestCluster, load: &Load, node: usize, flags: &str) {
+    let mut others = cluster.endpoints();
+    others.remove(node);
+    load.move_to(&others).await;
+    cluster.process(node).stop(STEP_TIMEOUT).expect("it stops");
+    cluster.add_flags(node, flags);
+    cluster.start_node(node).await;
+    load.move_to(&cluster.endpoints()).await;
+    load.wait_for_more_writes(WRITES).await;
+}
+
+/// Waits until both ports of each node have reloaded their files so many times.
+async fn wait_for_reloads(cluster: &mut TestCluster, load: &Load, times: usize) {
+    for node in 0..3 {
+        cluster.wait_for_log_lines(node, &["reloaded TLS files"], 2 * times).await;
+    }
+    load.wait_for_more_writes(WRITES).await;
+}

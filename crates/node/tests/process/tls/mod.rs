@@ -1,0 +1,238 @@
+//! Tests of TLS: who may connect, and what happens when the files change.
+//!
+//! Most connections are made by `curl`, which has another implementation of TLS.
+
+mod certificates;
+mod cost;
+mod migration;
+
+use std::path::Path;
+use std::process::Command;
+
+use balsa::{Tls, TlsConfig};
+use raft_net::socket::Socket;
+use raft_net::tls::ClientStream;
+use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
+use certificates::{Ca, SOURCE, expire};
+
+/// Whether `curl` gets an answer. `cert` is the name of its certificate, or empty.
+fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
+    let mut curl = Command::new("curl");
+    curl.current_dir(cluster.folder()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
+    curl.args(["--cacert", "ca.pem", &format!("{url}/version")]).args(options.split_whitespace());
+    if !cert.is_empty() {
+        curl.args(["--cert", &format!("{cert}.pem"), "--key", &format!("{cert}.key")]);
+    }
+    let output = curl.output().expect("curl can be started: make deps");
+    let error = String::from_utf8_lossy(&output.stderr);
+    // These codes mean that the test is wrong: an option, the port, the time or a file.
+    assert!(!matches!(output.status.code(), Some(2 | 7 | 28 | 58 | 59 | 77)), "{error}");
+    println!("{url} {cert} {options}: {}", error.trim());
+    output.status.success()
+}
+
+fn client_url(cluster: &TestCluster) -> String {
+    format!("https://{}", cluster.tls_endpoint(0))
+}
+
+fn client_tls(folder: &Path, cert: &str) -> Tls {
+    let [cert, key] = ["pem", "key"].map(|ending| folder.join(cert).with_extension(ending));
+    Tls::load(TlsConfig::mutual(cert, key, folder.join("ca.pem"))).expect("the files are valid")
+}
+
+/// Opens a connection to the first node, and makes one request on it.
+async fn connect(cluster: &TestCluster, tls: &Tls) -> ClientStream {
+    let socket = TcpStream::connect(cluster.tls_endpoint(0)).await.expect("it listens");
+    socket.set_nodelay(true).expect("it is open");
+    let stream = tls.connect(Socket::Left(socket), &cluster.ip(), "http/1.1").await;
+    let mut stream = stream.expect("the handshake succeeds");
+    request_version(&mut stream).await;
+    stream
+}
+
+async fn request_version(stream: &mut ClientStream) {
+    stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("it is open");
+    while stream.read_u8().await.expect("it is answered") != b'}' {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_same_certificates_are_accepted_as_by_etcd() {
+    // etcd's peers use HTTP/1.
+    for (program, peer_options) in [(balsa(), ""), (etcd_tools().join("etcd"), "--http1.1")] {
+        let mut cluster = TestCluster::unstarted_on(&program, 1, &[], &[]);
+        let ca = cluster.use_mutual_tls();
+        ca.issue_with("expired", &[], expire);
+        ca.issue_with("future", &[], |params| params.not_before = date_time_ymd(2999, 1, 1));
+        ca.issue_with("server-only", &[], |params| {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        });
+        ca.issue("revoked", &[]);
+        ca.revoke(&["revoked"]);
+        ca.issue("by-name", &["localhost"]);
+        ca.issue("elsewhere", &["127.0.0.2"]);
+        ca.issue("wildcard", &["*.example.test"]);
+        Ca::new(cluster.folder(), "other-ca").issue("foreign", &[]);
+        cluster.add_flags(0, "--client-crl-file=@/crl.der --peer-crl-file=@/crl.der");
+        cluster.start_all().await;
+        let (clients, peers) = (client_url(&cluster), cluster.tls_peer_url(0));
+        for (cert, as_client, as_peer) in [
+            ("client", true, true),
+            ("node0", true, true),
+            ("ca", true, true),
+            ("by-name", true, true),
+            ("elsewhere", true, false),
+            ("wildcard", true, false),
+            ("", false, false),
+            ("expired", false, false),
+            ("future", false, false),
+            ("server-only", false, false),
+            ("revoked", false, false),
+            ("foreign", false, false),
+            ("other-ca", false, false),
+        ] {
+            for version in ["--tlsv1.3", "--tls-max 1.2"] {
+                let found = (
+                    is_answered(&cluster, &clients, cert, version),
+                    is_answered(&cluster, &peers, cert, &format!("{version} {peer_options}")),
+                );
+                assert_eq!(found, (as_client, as_peer), "{program:?}: {cert:?} {version}");
+            }
+        }
+        for url in [clients, peers].map(|url| url.replace("https", "http")) {
+            for options in ["--http1.1", "--http2-prior-knowledge"] {
+                assert!(!is_answered(&cluster, &url, "", options), "a plain client");
+            }
+        }
+        let plain_port = format!("https://{}", cluster.endpoints()[0]);
+        assert!(!is_answered(&cluster, &plain_port, "client", ""));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flags_limit_names_versions_and_cipher_suites() {
+    let [aes128, aes256] = ["128-GCM-SHA256", "256-GCM-SHA384"]
+        .map(|suite| format!("--tls-max 1.2 --ciphers ECDHE-ECDSA-AES{suite}"));
+    let suites =
+        "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,TLS_RSA_WITH_AES_128_CBC_SHA";
+    // Flags, then certificate and options of a client that is accepted and of one that is not.
+    for (flags, accepted, refused) in [
+        ("--client-cert-allowed-hostname=x,a.example.test", ("wildcard", ""), ("client", "")),
+        ("--client-cert-allowed-cn=x,client", ("client", ""), ("wildcard", "")),
+        ("--peer-cert-allowed-cn=node0", ("node0", ""), ("client", "")),
+        ("--peer-cert-allowed-hostname=127.0.0.1", ("node0", ""), ("client", "")),
+        ("--peer-skip-client-san-verification", ("wildcard", ""), ("", "")),
+        ("--tls-min-version=TLS1.3", ("client", ""), ("client", "--tls-max 1.2")),
+        ("--tls-max-version=TLS1.2", ("client", ""), ("client", "--tlsv1.3")),
+        (suites, ("client", &aes256), ("client", &aes128)),
+        ("--host-whitelist=x", ("client", ""), ("", "")),
+    ] {
+        let mut cluster = TestCluster::unstarted(1, &[flags], &[]);
+        cluster.use_mutual_tls().issue("wildcard", &["*.example.test"]);
+        cluster.start_all().await;
+        let is_for_peers = flags.starts_with("--peer");
+        let url = if is_for_peers { cluster.tls_peer_url(0) } else { client_url(&cluster) };
+        assert!(is_answered(&cluster, &url, accepted.0, accepted.1), "{flags}");
+        assert!(!is_answered(&cluster, &url, refused.0, refused.1), "{flags}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_gets_no_data_until_its_certificate_is_right() {
+    for why in ["unknown authority", "not valid for name", "expired", "revoked"] {
+        let mut cluster = TestCluster::unstarted(3, &[], &[]);
+        let (ca, ip) = (cluster.use_mutual_tls(), cluster.ip());
+        ca.revoke(&[]);
+        match why {
+            "unknown authority" => cluster.issue_for(&Ca::new(cluster.folder(), "other-ca"), 2),
+            "not valid for name" => ca.issue("node2", &[SOURCE]),
+            "expired" => ca.issue_with("node2", &[&ip, SOURCE], expire),
+            _ => ca.revoke(&["node2"]),
+        }
+        (0..3).for_each(|node| cluster.add_flags(node, "--peer-crl-file=@/crl.pem"));
+        cluster.start().expect("the nodes start");
+        let load = Load::start("tls", &cluster.endpoints()[..2], 1);
+        load.wait_for_writes(10).await;
+        let record = load.stop().await;
+        cluster.wait_for_log(0, &["peer cannot be reached", why]).await;
+        assert_eq!(cluster.revision(2).await, 1, "{why}");
+
+        ca.revoke(&[]);
+        cluster.issue_for(&ca, 2);
+        cluster.start_node(2).await;
+        cluster.verify(&record).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changed_files_close_only_the_connections_that_they_forbid() {
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    let ca = cluster.use_mutual_tls();
+    ca.issue("stolen", &[]);
+    ca.revoke(&[]);
+    cluster.add_flags(0, "--client-crl-file=@/crl.pem");
+    cluster.start_all().await;
+    let tls = client_tls(cluster.folder(), "client");
+    let mut kept = connect(&cluster, &tls).await;
+    let mut stolen = connect(&cluster, &client_tls(cluster.folder(), "stolen")).await;
+    let server_cert =
+        |stream: &ClientStream| stream.get_ref().1.peer_certificates().expect("one")[0].clone();
+
+    for why in ["it is not the key of", "only valid from", "no certificate in PEM"] {
+        match why {
+            "it is not the key of" => ca.write("node0.pem", ca.pem()),
+            "only valid from" => ca.issue_with("node0", &[], expire),
+            _ => ca.write("node0.pem", "broken"),
+        }
+        cluster.wait_for_log(0, &["the previous ones stay in use", why]).await;
+        assert!(cluster.metric(0, "balsa_tls_files_invalid").await > 0.0);
+        assert_eq!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
+    }
+
+    cluster.issue_for(&ca, 0);
+    ca.revoke(&["stolen"]);
+    let end = timeout(STEP_TIMEOUT, stolen.read_to_end(&mut Vec::new())).await;
+    assert!(end.is_ok(), "the connection with the revoked certificate is closed");
+    assert!(!is_answered(&cluster, &client_url(&cluster), "stolen", ""));
+    assert_ne!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
+    request_version(&mut kept).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn abandoned_and_oversized_handshakes_are_closed() {
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    cluster.use_mutual_tls();
+    cluster.start_all().await;
+    // Nothing; half a record; a record that is too long; a message of 16 MB.
+    let beginnings: [&[u8]; 4] =
+        [&[], &[22, 3, 1, 1, 0, 1], &[22, 3, 1, 255, 255], &[22, 3, 1, 0, 4, 1, 255, 255, 255]];
+    let mut sockets = Vec::new();
+    for address in [cluster.tls_endpoint(0), cluster.peer_url(0).replace("http://", "")] {
+        for bytes in beginnings.repeat(25) {
+            let mut socket = TcpStream::connect(&address).await.expect("it listens");
+            socket.write_all(bytes).await.expect("it is open");
+            sockets.push(socket);
+        }
+    }
+    assert!(is_answered(&cluster, &client_url(&cluster), "client", ""));
+    for socket in &mut sockets {
+        assert!(timeout(STEP_TIMEOUT, socket.read_to_end(&mut Vec::new())).await.is_ok());
+    }
+    cluster.wait_for_log(0, &["rejected connection on peer endpoint"]).await;
+    assert!(cluster.metric(0, "balsa_tls_handshakes_failed_total").await > 100.0);
+    assert!(cluster.log(0).matches("rejected connection").count() < 50, "the log is not flooded");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_make_their_own_certificates() {
+    let mut cluster = TestCluster::unstarted(3, &["--auto-tls", "--peer-auto-tls"], &[]);
+    cluster.use_https();
+    cluster.start_all().await;
+    let trusting = |node| format!("--cacert {node}/fixtures/client/cert.pem");
+    assert!(is_answered(&cluster, &client_url(&cluster), "", &trusting("n1")));
+    assert!(!is_answered(&cluster, &client_url(&cluster), "", &trusting("n2")));
+}

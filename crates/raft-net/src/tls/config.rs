@@ -1,0 +1,321 @@
+//! The settings of TLS, and how their files become configurations of `rustls`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs};
+
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
+use x509_parser::prelude::{Validity, X509Version, parse_x509_certificate, parse_x509_crl};
+
+use super::verify::Verifier;
+
+/// The settings of a [`Tls`](super::Tls). They have the meanings of etcd's flags.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// This side's certificate. A server needs one.
+    pub cert: Option<CertFiles>,
+    /// The certificate for outgoing connections, if it is not `cert`.
+    pub client_cert: Option<CertFiles>,
+    /// A PEM file with one or more certificate authorities (CAs). Servers and clients need a
+    /// certificate from one of them. Without it, servers need one from the system's CAs, and
+    /// clients need none.
+    pub trusted_ca_file: Option<PathBuf>,
+    /// A file with revocation lists: one in DER, or several in PEM. As in etcd, only the serial
+    /// numbers count, not the issuer, the signature or the dates of a list.
+    pub crl_file: Option<PathBuf>,
+    /// If not empty, the other side's certificate must have one of these common names.
+    pub allowed_common_names: Vec<String>,
+    /// If not empty, the other side's certificate must be valid for one of these hosts.
+    pub allowed_hostnames: Vec<String>,
+    /// Whether a client whose certificate names hosts must connect from one of them.
+    pub checks_client_address: bool,
+    /// Whether every server is accepted. Then TLS only protects against attackers who cannot
+    /// redirect the connection.
+    pub skips_server_verification: bool,
+    /// The oldest allowed version.
+    pub min_version: Option<TlsVersion>,
+    /// The newest allowed version.
+    pub max_version: Option<TlsVersion>,
+    /// The allowed cipher suites of TLS 1.2, by their IANA names. Empty: all with ECDHE and with
+    /// AES-GCM or ChaCha20. Older ones are never used. Those of TLS 1.3 are always allowed.
+    pub cipher_suites: Vec<String>,
+}
+
+/// The PEM files of a certificate and its private key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertFiles {
+    /// The certificate, followed by those of intermediate CAs.
+    pub cert_file: PathBuf,
+    /// The key, not encrypted: RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519.
+    pub key_file: PathBuf,
+}
+
+/// A version of TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsVersion {
+    /// TLS 1.2.
+    V1_2,
+    /// TLS 1.3.
+    V1_3,
+}
+
+/// Why TLS cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read, or has the wrong contents.
+    #[error("{}: {why}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// A setting is invalid.
+    #[error("{0}")]
+    Config(String),
+    /// The operating system refused a thread.
+    #[error("the thread for TLS cannot be started: {0}")]
+    Thread(String),
+}
+
+impl TlsError {
+    /// An error about a file.
+    pub fn file(path: &Path, why: impl ToString) -> TlsError {
+        TlsError::File { path: path.to_owned(), why: why.to_string() }
+    }
+}
+
+/// The contents of all files that a [`TlsConfig`] names.
+pub(super) type FileContents = BTreeMap<PathBuf, Vec<u8>>;
+
+/// What handshakes need.
+pub(super) struct Loaded {
+    /// `None` without a certificate.
+    pub server: Option<Arc<ServerConfig>>,
+    pub client: Arc<ClientConfig>,
+    pub verifier: Arc<Verifier>,
+    /// See [`TlsStatus::expires_at`](super::TlsStatus::expires_at).
+    pub expires_at: Option<i64>,
+}
+
+impl TlsConfig {
+    /// Mutual TLS: both sides need a certificate from a CA in `trusted_ca_file`.
+    pub fn mutual(
+        cert_file: impl Into<PathBuf>,
+        key_file: impl Into<PathBuf>,
+        trusted_ca_file: impl Into<PathBuf>,
+    ) -> TlsConfig {
+        TlsConfig {
+            cert: Some(CertFiles { cert_file: cert_file.into(), key_file: key_file.into() }),
+            trusted_ca_file: Some(trusted_ca_file.into()),
+            ..TlsConfig::default()
+        }
+    }
+
+    pub(super) fn read_files(&self) -> Result<FileContents, TlsError> {
+        let read = |path: &PathBuf| match fs::read(path) {
+            Ok(bytes) => Ok((path.clone(), bytes)),
+            Err(error) => Err(TlsError::file(path, error)),
+        };
+        let own = self.own_certs().flat_map(|files| [&files.cert_file, &files.key_file]);
+        own.chain(&self.trusted_ca_file).chain(&self.crl_file).map(read).collect()
+    }
+
+    pub(super) fn load(&self, contents: &FileContents) -> Result<Loaded, TlsError> {
+        let provider = Arc::new(self.provider()?);
+        let allowed = self.min_version.unwrap_or(TlsVersion::V1_2)
+            ..=self.max_version.unwrap_or(TlsVersion::V1_3);
+        let versions: Vec<_> = [(TlsVersion::V1_2, &TLS12), (TlsVersion::V1_3, &TLS13)]
+            .into_iter()
+            .filter_map(|(ours, theirs)| allowed.contains(&ours).then_some(theirs))
+            .collect();
+        let no_suite =
+            |_| TlsError::Config("no allowed TLS version has an allowed cipher suite".to_owned());
+
+        let cas = self.trusted_ca_file.as_ref().map(|path| certificates(path, contents));
+        let revoked = self.crl_file.as_ref().map(|path| revoked_serials(path, contents));
+        let (cas, revoked) = (cas.transpose()?, revoked.transpose()?.unwrap_or_default());
+        let verifier = Arc::new(Verifier::new(self, cas.unwrap_or_default(), revoked, &provider)?);
+
+        let server = self.cert.as_ref().map(|files| {
+            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_protocol_versions(&versions)
+                .map_err(no_suite)?
+                .with_client_cert_verifier(verifier.clone())
+                .with_cert_resolver(files.load(contents, &provider)?);
+            server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+            // A resumed session would skip the checks of the certificate.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            Ok(Arc::new(server))
+        });
+        let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&versions)
+            .map_err(no_suite)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone());
+        let mut client = match self.client_cert.as_ref().or(self.cert.as_ref()) {
+            Some(files) => client.with_client_cert_resolver(files.load(contents, &provider)?),
+            None => client.with_no_client_auth(),
+        };
+        client.resumption = rustls::client::Resumption::disabled();
+        let dates = self.own_certs().filter_map(|files| files.dates(contents).ok());
+        let expires_at = dates.map(|dates| dates.not_after.timestamp()).min();
+        Ok(Loaded { server: server.transpose()?, client: Arc::new(client), verifier, expires_at })
+    }
+
+    /// Checks that this side's certificates are valid now, unless they are in use already.
+    pub(super) fn check_dates(
+        &self,
+        contents: &FileContents,
+        in_use: &FileContents,
+    ) -> Result<(), TlsError> {
+        for files in self.own_certs() {
+            let (path, dates) = (&files.cert_file, files.dates(contents)?);
+            if !dates.is_valid() && contents.get(path) != in_use.get(path) {
+                let Validity { not_before, not_after } = dates;
+                let why = format!("the certificate is only valid from {not_before} to {not_after}");
+                return Err(TlsError::file(path, why));
+            }
+        }
+        Ok(())
+    }
+
+    fn own_certs(&self) -> impl Iterator<Item = &CertFiles> {
+        self.cert.iter().chain(&self.client_cert)
+    }
+
+    /// The algorithms, with the allowed cipher suites.
+    fn provider(&self) -> Result<CryptoProvider, TlsError> {
+        let mut provider = aws_lc_rs::default_provider();
+        for name in &self.cipher_suites {
+            if provider.cipher_suites.iter().any(|suite| has_name(suite, name)) {
+                continue;
+            }
+            // Lists that were written for etcd often have these.
+            if !["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_128_"].iter().any(|old| name.contains(old)) {
+                return Err(TlsError::Config(format!("unexpected TLS cipher suite {name:?}")));
+            }
+            tracing::warn!(name, "this cipher suite is outdated and never used");
+        }
+        provider.cipher_suites.retain(|suite| {
+            let is_listed = self.cipher_suites.iter().any(|name| has_name(suite, name));
+            is_listed || self.cipher_suites.is_empty() || suite.tls13().is_some()
+        });
+        Ok(provider)
+    }
+}
+
+fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
+    let own = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
+    // Go also knows the suites with ChaCha20 without their hash.
+    own == name || own.replace("POLY1305_SHA256", "POLY1305") == name
+}
+
+/// As etcd logs it.
+impl fmt::Display for TlsConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |path: Option<&PathBuf>| path.cloned().unwrap_or_default().display().to_string();
+        let (own, client) = (self.cert.as_ref(), self.client_cert.as_ref());
+        write!(
+            f,
+            "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, \
+             client-cert-auth = {}, crl-file = {}",
+            show(own.map(|files| &files.cert_file)),
+            show(own.map(|files| &files.key_file)),
+            show(client.map(|files| &files.cert_file)),
+            show(client.map(|files| &files.key_file)),
+            show(self.trusted_ca_file.as_ref()),
+            self.trusted_ca_file.is_some(),
+            show(self.crl_file.as_ref()),
+        )
+    }
+}
+
+impl CertFiles {
+    /// Whether both files can be read, belong together, and are valid now.
+    pub fn are_valid(&self) -> bool {
+        let config = TlsConfig { cert: Some(self.clone()), ..TlsConfig::default() };
+        config.read_files().is_ok_and(|contents| {
+            config.load(&contents).and(config.check_dates(&contents, &FileContents::new())).is_ok()
+        })
+    }
+
+    fn load(
+        &self,
+        contents: &FileContents,
+        provider: &CryptoProvider,
+    ) -> Result<Arc<SingleCertAndKey>, TlsError> {
+        self.dates(contents)?;
+        let invalid_key = |why: &str| TlsError::file(&self.key_file, why);
+        let key = PrivateKeyDer::from_pem_slice(&contents[&self.key_file])
+            .map_err(|_| invalid_key("it has no private key in PEM, or the key is encrypted"))?;
+        let key = provider.key_provider.load_private_key(key).map_err(|_| {
+            invalid_key("the key must be RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")
+        })?;
+        let pair = CertifiedKey::new(certificates(&self.cert_file, contents)?, key);
+        match pair.keys_match() {
+            Ok(()) => Ok(Arc::new(pair.into())),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                Err(invalid_key(&format!("it is not the key of {}", self.cert_file.display())))
+            }
+            Err(error) => Err(TlsError::file(&self.cert_file, error)),
+        }
+    }
+
+    /// Parses the certificate, and returns from when to when it is valid.
+    fn dates(&self, contents: &FileContents) -> Result<Validity, TlsError> {
+        let path = &self.cert_file;
+        let chain = certificates(path, contents)?;
+        let (_, cert) =
+            parse_x509_certificate(&chain[0]).map_err(|why| TlsError::file(path, why))?;
+        if cert.version() != X509Version::V3 {
+            let why = "the certificate is not X.509 version 3: issue it again, with extensions";
+            return Err(TlsError::file(path, why));
+        }
+        Ok(cert.validity().clone())
+    }
+}
+
+/// The certificates in a file; at least one.
+fn certificates(
+    path: &Path,
+    contents: &FileContents,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found = pem_sections(path, contents)?;
+    if found.is_empty() {
+        return Err(TlsError::file(path, "it has no certificate in PEM"));
+    }
+    Ok(found)
+}
+
+/// The serial numbers in the revocation lists of a file, big-endian.
+fn revoked_serials(path: &Path, contents: &FileContents) -> Result<BTreeSet<Vec<u8>>, TlsError> {
+    let mut lists: Vec<CertificateRevocationListDer<'_>> = pem_sections(path, contents)?;
+    if lists.is_empty() {
+        lists.push(contents[path].as_slice().into());
+    }
+    let mut serials = BTreeSet::new();
+    for list in &lists {
+        let Ok(([], list)) = parse_x509_crl(list) else {
+            return Err(TlsError::file(
+                path,
+                "it must have revocation lists in PEM, or one in DER",
+            ));
+        };
+        serials.extend(list.iter_revoked_certificates().map(|cert| cert.serial().to_bytes_be()));
+    }
+    Ok(serials)
+}
+
+fn pem_sections<T: PemObject>(path: &Path, contents: &FileContents) -> Result<Vec<T>, TlsError> {
+    let sections: Result<_, _> = T::pem_slice_iter(&contents[path]).collect();
+    sections.map_err(|_| TlsError::file(path, "a PEM section is damaged or incomplete"))
+}

@@ -1,0 +1,327 @@
+//! TLS for the peer port, the client port and clients, on `rustls`.
+//!
+//! ```text
+//!   TlsConfig ─▶ files, read twice a second ─▶ Tls ─┬▶ accept   (a Listener calls it)
+//!                                                   └▶ connect
+//! ```
+//!
+//! Changed files are used within about a second, for new connections. If one of them is invalid,
+//! the error is logged and the previous contents of all files stay in use. An accepted connection
+//! is closed if the changed files no longer allow the certificate of its client.
+//!
+//! Each [`Tls`] has a thread for the handshakes that it accepts. Anybody can begin a handshake, and
+//! each costs a signature. On that thread, they delay neither requests nor heartbeats.
+
+mod config;
+mod verify;
+
+use std::fmt;
+use std::future::pending;
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_util::task::AbortOnDropHandle;
+
+pub use config::{CertFiles, TlsConfig, TlsError, TlsVersion};
+
+use crate::socket::Socket;
+use config::{FileContents, Loaded};
+use verify::Verifier;
+
+/// The pause between two readings of the files.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A TLS connection to a server.
+pub type ClientStream = client::TlsStream<Socket>;
+
+/// Accepts and opens TLS connections with the current contents of some files. Clones share
+/// everything, and are equal.
+#[derive(Clone)]
+pub struct Tls(Arc<Shared>);
+
+struct Shared {
+    config: TlsConfig,
+    loaded: watch::Receiver<Arc<Loaded>>,
+    /// Why the files are not in use, if they are not.
+    reload_error: watch::Receiver<Option<TlsError>>,
+    rejected: AtomicU64,
+    /// `None` only during the drop.
+    runtime: Option<Runtime>,
+}
+
+/// The state of a [`Tls`], for metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TlsStatus {
+    /// When the first of its own certificates expires, in seconds since 1970.
+    pub expires_at: Option<i64>,
+    /// Whether the files are invalid now, so that their previous contents are in use.
+    pub has_invalid_files: bool,
+    /// How many incoming handshakes have failed or timed out.
+    pub rejected: u64,
+}
+
+impl Tls {
+    /// Reads the files, and from then on follows their changes.
+    ///
+    /// # Errors
+    ///
+    /// If a file is missing or invalid, or the settings contradict each other.
+    pub fn load(config: TlsConfig) -> Result<Tls, TlsError> {
+        let contents = config.read_files()?;
+        let first = config.load(&contents)?;
+        // As in etcd, this does not stop a start: the clock may be wrong.
+        if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
+            tracing::error!(%error, "others will refuse this certificate");
+        }
+        let runtime = Builder::new_multi_thread()
+            .thread_name("balsa-tls")
+            .worker_threads(1)
+            .enable_time()
+            .build()
+            .map_err(|error| TlsError::Thread(error.to_string()))?;
+        let (reloads, loaded) = watch::channel(Arc::new(first));
+        let (errors, reload_error) = watch::channel(None);
+        runtime.spawn(follow_files(config.clone(), contents, reloads, errors));
+        let (rejected, runtime) = (AtomicU64::new(0), Some(runtime));
+        Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, runtime })))
+    }
+
+    /// The current state.
+    pub fn status(&self) -> TlsStatus {
+        TlsStatus {
+            expires_at: self.0.loaded.borrow().expires_at,
+            has_invalid_files: self.0.reload_error.borrow().is_some(),
+            rejected: self.0.rejected.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Does the handshake as a client, without a time limit. `host` is the name or the IP address
+    /// that the server's certificate must have. `protocol` is `h2` or `http/1.1`.
+    ///
+    /// # Errors
+    ///
+    /// If the handshake fails. With TLS 1.3, a server refuses the client's certificate only after
+    /// the handshake. Then the first read fails.
+    pub async fn connect(
+        &self,
+        socket: Socket,
+        host: &str,
+        protocol: &str,
+    ) -> io::Result<ClientStream> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(Arc::clone(&self.0.loaded.borrow().client));
+        let connecting = connector.with_alpn(vec![protocol.into()]).connect(name, socket);
+        connecting.await.map_err(verify::explain)
+    }
+
+    /// Does the handshake as a server, without a time limit.
+    pub(crate) async fn accept(
+        &self,
+        socket: Socket,
+        from: Option<SocketAddr>,
+    ) -> io::Result<Box<ServerStream>> {
+        let mut reloads = self.0.loaded.clone();
+        let loaded = Arc::clone(&reloads.borrow_and_update());
+        let address_to_check = from.filter(|_| self.0.config.checks_client_address);
+        let handshake = async move {
+            let config = loaded.server.clone();
+            let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+            let stream = TlsAcceptor::from(config).accept(socket).await.map_err(verify::explain)?;
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+            if let (Some(cert), Some(address)) = (chain.first(), address_to_check) {
+                verify::check_address(cert, address.ip()).await?;
+            }
+            let verifier = Arc::clone(&loaded.verifier);
+            let refusal = wait_until_refused(chain, UnixTime::now(), verifier, reloads);
+            Ok(Box::new(ServerStream { stream, refusal: Some(Box::pin(refusal)) }))
+        };
+        let runtime = self.0.runtime.as_ref().expect("it is not dropped");
+        AbortOnDropHandle::new(runtime.spawn(handshake)).await?
+    }
+
+    /// Counts an incoming handshake that has failed.
+    pub(crate) fn count_rejected(&self) {
+        self.0.rejected.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The returned future is ready once files are in use that were not at the time of this call.
+    pub(crate) fn next_reload(&self) -> impl Future<Output = ()> {
+        let mut reloads = self.0.loaded.clone();
+        reloads.mark_unchanged();
+        async move {
+            if reloads.changed().await.is_err() {
+                pending().await
+            }
+        }
+    }
+}
+
+impl PartialEq for Tls {
+    fn eq(&self, other: &Tls) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Tls {}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.config.fmt(f)
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // A plain drop would block, which panics in a task.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Reads the files again and again, and publishes each valid change.
+async fn follow_files(
+    config: TlsConfig,
+    mut in_use: FileContents,
+    reloads: watch::Sender<Arc<Loaded>>,
+    errors: watch::Sender<Option<TlsError>>,
+) {
+    let config = Arc::new(config);
+    let mut previous = Ok(in_use.clone());
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let files = Arc::clone(&config);
+        let Ok(read) = tokio::task::spawn_blocking(move || files.read_files()).await else {
+            return;
+        };
+        // A change counts when it is read twice. A file that is half written can be valid: with
+        // only the first of two CAs, it would close the connections of the second.
+        if read != previous {
+            previous = read;
+            continue;
+        }
+        let reloaded = read.and_then(|contents| {
+            if contents != in_use {
+                config.check_dates(&contents, &in_use)?;
+                reloads.send_replace(Arc::new(config.load(&contents)?));
+                tracing::info!(tls_info = %config, "reloaded TLS files");
+                in_use = contents;
+            }
+            Ok(())
+        });
+        let error = reloaded.err();
+        let is_new = errors.send_replace(error.clone()) != error;
+        if let Some(error) = error.filter(|_| is_new) {
+            tracing::error!(%error, "TLS files are invalid: the previous ones stay in use");
+        }
+    }
+}
+
+/// Returns when changed files no longer allow a client's certificates. Their dates are compared
+/// with the time of the handshake, so expiry alone does not close a connection.
+async fn wait_until_refused(
+    chain: Vec<CertificateDer<'static>>,
+    accepted_at: UnixTime,
+    mut verifier: Arc<Verifier>,
+    mut reloads: watch::Receiver<Arc<Loaded>>,
+) {
+    while let Some((cert, intermediates)) = chain.split_first()
+        && reloads.changed().await.is_ok()
+    {
+        let current = Arc::clone(&reloads.borrow_and_update().verifier);
+        if !current.trusts_the_same(&verifier)
+            && let Err(error) = current.check_client(cert, intermediates, accepted_at)
+        {
+            tracing::warn!(%error, "connection closed: its certificate is no longer accepted");
+            return;
+        }
+        verifier = current;
+    }
+    pending().await
+}
+
+/// A TLS connection from a client. Reads and writes fail once its certificate is no longer allowed.
+pub struct ServerStream {
+    stream: server::TlsStream<Socket>,
+    /// See [`wait_until_refused`]. `None` after it has returned.
+    refusal: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl ServerStream {
+    /// The socket that carries the encrypted data.
+    pub fn socket(&self) -> &Socket {
+        self.stream.get_ref().0
+    }
+
+    /// Waits until the client sends data; `false` if it disconnects instead.
+    pub(crate) async fn has_data(&mut self) -> bool {
+        self.stream.fill_buf().await.is_ok_and(|data| !data.is_empty())
+    }
+
+    /// The stream, if the client is still allowed.
+    fn if_allowed(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> io::Result<Pin<&mut server::TlsStream<Socket>>> {
+        self.refusal.take_if(|refusal| refusal.as_mut().poll(context).is_ready());
+        match self.refusal {
+            Some(_) => Ok(Pin::new(&mut self.stream)),
+            None => Err(io::Error::other("the certificate is no longer accepted")),
+        }
+    }
+}
+
+impl AsyncRead for ServerStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.if_allowed(context)?.poll_read(context, buffer).map(|read| match read {
+            // Many clients disconnect without TLS's closing message. HTTP detects a request that
+            // is cut off.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
+            read => read,
+        })
+    }
+}
+
+impl AsyncWrite for ServerStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.if_allowed(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.if_allowed(context)?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.if_allowed(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.if_allowed(context)?.poll_shutdown(context)
+    }
+}
