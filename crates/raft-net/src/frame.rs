@@ -31,6 +31,8 @@ pub enum FrameBody {
     Raft(Message),
     /// A client's write, from the node that received it to the leader. Sent once.
     Forward {
+        /// Only the leader of this term may accept the write.
+        term: Term,
         /// The id of the write. The leader puts it into the log entry.
         request: RequestId,
         /// The version of the payload's encoding.

@@ -75,7 +75,6 @@ fn code(error: &Error) -> Code {
         | Error::LeaderChanged
         | Error::TimedOut
         | Error::ChangeUnknown
-        | Error::TimedOutLeaderFailed
         | Error::Stopped => Code::Unavailable,
         Error::Storage(_) => Code::Internal,
     }

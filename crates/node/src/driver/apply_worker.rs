@@ -125,13 +125,14 @@ impl<S: StateMachine> ApplyWorker<S> {
                 ApplyItem::AwaitPosition { position, waiter } => {
                     self.waiters.add(waiter, Awaited::Position(position));
                 }
-                ApplyItem::AwaitForwarded(waiter) => self.waiters.add(waiter, Awaited::Forwarded),
+                ApplyItem::AwaitForwarded(waiter, term) => {
+                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                }
                 ApplyItem::AwaitRead { index, waiter } => {
                     self.waiters.add(waiter, Awaited::Read(index));
                 }
                 ApplyItem::Entries(_)
                 | ApplyItem::ForwardRefused { .. }
-                | ApplyItem::LeaderChanged
                 | ApplyItem::Expired(_)
                 | ApplyItem::TakeSnapshot
                 | ApplyItem::SnapshotWritten(_)
@@ -142,7 +143,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
                 Awaited::Read(_) => RequestError::NotDone(NotDone::Stopping),
-                Awaited::Position(_) | Awaited::Forwarded => {
+                Awaited::Position(_) | Awaited::Forwarded(_) => {
                     RequestError::Unknown(Unknown::Stopping)
                 }
             };
@@ -165,7 +166,9 @@ impl<S: StateMachine> ApplyWorker<S> {
                 ApplyItem::AwaitPosition { position, waiter } => {
                     self.waiters.add(waiter, Awaited::Position(position));
                 }
-                ApplyItem::AwaitForwarded(waiter) => self.waiters.add(waiter, Awaited::Forwarded),
+                ApplyItem::AwaitForwarded(waiter, term) => {
+                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                }
                 ApplyItem::AwaitRead { index, waiter } => {
                     self.waiters.add(waiter, Awaited::Read(index));
                     self.serve_reads(out);
@@ -175,10 +178,6 @@ impl<S: StateMachine> ApplyWorker<S> {
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
                         answer(waiter, not_done(NotDone::Refused(reason)), out);
                     }
-                }
-                ApplyItem::LeaderChanged => {
-                    self.apply(&mut batch, out)?;
-                    self.fail_forwarded(Unknown::LeaderChanged, out);
                 }
                 ApplyItem::Expired(ticket) => {
                     self.apply(&mut batch, out)?;
@@ -258,16 +257,10 @@ impl<S: StateMachine> ApplyWorker<S> {
         let mut replaced = self.waiters.take_up_to(at.index);
         if is_new_term {
             replaced.extend(self.waiters.take_older_terms(at.term));
+            replaced.extend(self.waiters.take_forwarded_before(at.term));
         }
         for waiter in replaced {
             answer(waiter, not_done(NotDone::Replaced), out);
-        }
-    }
-
-    /// Answers the clients whose writes were forwarded: the outcome is unknown.
-    fn fail_forwarded(&mut self, why: Unknown, out: &mut Output<S::Reply>) {
-        for waiter in self.waiters.take_all_forwarded() {
-            answer(waiter, unknown(why), out);
         }
     }
 
@@ -275,7 +268,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         if let Some((waiter, awaited)) = self.waiters.take(ticket) {
             let result = match awaited {
                 Awaited::Read(_) => not_done(NotDone::TimedOut),
-                Awaited::Position(_) | Awaited::Forwarded => unknown(Unknown::TimedOut),
+                Awaited::Position(_) | Awaited::Forwarded(_) => unknown(Unknown::TimedOut),
             };
             answer(waiter, result, out);
         }
@@ -354,10 +347,11 @@ impl<S: StateMachine> ApplyWorker<S> {
     /// ends.
     fn answer_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
         let is_new_term = covered.term > self.applied.term;
-        for waiter in self.waiters.take_covered(covered) {
+        // The snapshot may include any forwarded write.
+        let forwarded = self.waiters.take_all_forwarded();
+        for waiter in self.waiters.take_covered(covered).into_iter().chain(forwarded) {
             answer(waiter, unknown(Unknown::SnapshotInstalled), out);
         }
-        self.fail_forwarded(Unknown::SnapshotInstalled, out);
         self.fail_replaced(covered, is_new_term, out);
         self.applied = covered;
         self.serve_reads(out);
@@ -397,8 +391,8 @@ struct Waiters {
 enum Awaited {
     /// The entry at this position.
     Position(Position),
-    /// The entry with the client's ticket, whose position is unknown.
-    Forwarded,
+    /// The entry with the client's ticket, whose index is unknown. It can only have this term.
+    Forwarded(Term),
     /// Any state that includes this index.
     Read(Index),
 }
@@ -410,7 +404,7 @@ impl Waiters {
             Awaited::Position(at) => {
                 self.by_position.insert((at.index, at.term), ticket);
             }
-            Awaited::Forwarded => {
+            Awaited::Forwarded(_) => {
                 self.forwarded.insert(ticket);
             }
             Awaited::Read(index) => {
@@ -428,7 +422,7 @@ impl Waiters {
             Awaited::Position(at) => {
                 self.by_position.remove(&(at.index, at.term));
             }
-            Awaited::Forwarded => {
+            Awaited::Forwarded(_) => {
                 self.forwarded.remove(&ticket);
             }
             Awaited::Read(index) => {
@@ -464,6 +458,14 @@ impl Waiters {
     /// Takes out all clients whose writes were forwarded.
     fn take_all_forwarded(&mut self) -> Vec<Waiter> {
         let tickets = std::mem::take(&mut self.forwarded);
+        self.take_each(tickets)
+    }
+
+    /// Takes out the clients whose writes were forwarded in an earlier term than this one.
+    fn take_forwarded_before(&mut self, term: Term) -> Vec<Waiter> {
+        let is_earlier =
+            |ticket: &Ticket| matches!(self.all[ticket].1, Awaited::Forwarded(at) if at < term);
+        let tickets: Vec<_> = self.forwarded.iter().copied().filter(is_earlier).collect();
         self.take_each(tickets)
     }
 
@@ -584,7 +586,8 @@ mod tests {
 
     #[test]
     fn a_forwarded_write_is_found_by_its_ticket_only() {
-        let mut waiters = waiters(&[Awaited::Forwarded, at(4, 1), Awaited::Forwarded]);
+        let mut waiters =
+            waiters(&[Awaited::Forwarded(Term(1)), at(4, 1), Awaited::Forwarded(Term(1))]);
         assert!(waiters.is_awaited(Position::new(8, 8), Some(Ticket(1))));
         assert!(!waiters.is_awaited(Position::new(1, 4), Some(Ticket(2))), "not a forwarded one");
         assert!(waiters.is_awaited(Position::new(1, 4), None));

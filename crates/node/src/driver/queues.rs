@@ -109,8 +109,9 @@ pub enum ApplyItem {
         /// The client.
         waiter: Waiter,
     },
-    /// Answer this client when the entry with its ticket is applied.
-    AwaitForwarded(Waiter),
+    /// Answer this client when the entry with its ticket is applied, or one of a later term than
+    /// this one, in which the write was forwarded.
+    AwaitForwarded(Waiter, Term),
     /// Answer this client when the index is applied.
     AwaitRead {
         /// The index.
@@ -125,8 +126,6 @@ pub enum ApplyItem {
         /// Why.
         reason: Refusal,
     },
-    /// There is a new leader: the outcome of forwarded writes is unknown.
-    LeaderChanged,
     /// A client's deadline has passed.
     Expired(Ticket),
     /// Prepare a snapshot.
@@ -323,7 +322,7 @@ impl<R> Output<R> {
     pub fn is_urgent_for(&self, worker: Worker) -> bool {
         // Clients that wait for an entry can be registered when the entry comes.
         let can_wait = |item: &ApplyItem| {
-            matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(_))
+            matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(..))
         };
         match worker {
             Worker::Raft => !self.answered.is_empty() || !self.completions.is_empty(),
@@ -484,7 +483,7 @@ mod tests {
         };
         let position = Position::new(1, 1);
         assert!(!is_urgent(ApplyItem::AwaitPosition { position, waiter: waiter() }));
-        assert!(!is_urgent(ApplyItem::AwaitForwarded(waiter())));
+        assert!(!is_urgent(ApplyItem::AwaitForwarded(waiter(), Term(1))));
         assert!(is_urgent(ApplyItem::AwaitRead { index: Index(1), waiter: waiter() }));
         assert!(is_urgent(ApplyItem::Entries(Vec::new())));
     }

@@ -14,8 +14,11 @@
 //! A leader proposes a client's write. The core returns the position of the entry in the log, and
 //! the apply worker answers the client when that entry is applied. Any other node forwards the
 //! write to the leader with an id. It answers the client when it has itself applied the entry with
-//! that id, so that the client can read its own write on this node (docs/rules.md, rule 11). A
-//! write is forwarded only once, even if the leader is lost, since the leader may have accepted it.
+//! that id, so that the client can read its own write on this node (docs/rules.md, rule 11).
+//!
+//! A write is forwarded only once, since the leader may have accepted it even if it is lost. It
+//! names a term, and only the leader of that term accepts it. So if an entry of a later term is
+//! applied first, the write will never be, and the caller may send it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,8 +47,7 @@ pub struct RaftWorker {
     role: RoleName,
     /// The leader of the current term, if known.
     leader: Option<NodeId>,
-    /// The last known leader and its term. Writes may have been forwarded to it.
-    last_leader: Option<(Term, NodeId)>,
+    term: Term,
     membership: Membership,
     /// The last entry that the apply worker has reported as applied.
     applied: Index,
@@ -78,7 +80,7 @@ impl RaftWorker {
             election_timeout: config.election_timeout,
             role,
             leader,
-            last_leader: leader.map(|leader| (ballot.term, leader)),
+            term: ballot.term,
             membership,
             applied,
             requests: PendingRequests::default(),
@@ -123,10 +125,11 @@ impl RaftWorker {
             }
             self.step(now, event, out);
         }
-        let mut proposals = Vec::new();
+        let mut forwarded = Vec::new();
         while let Some(event) = inbox.peers.pop_front() {
-            self.on_transport(now, event, &mut proposals, out);
+            self.on_transport(now, event, &mut forwarded, out);
         }
+        let proposals = self.refuse_other_terms(now, forwarded, out);
         self.handle_requests(now, inbox, proposals, out);
         self.expire(now, out);
         self.record_storage_ids(now, out);
@@ -160,7 +163,7 @@ impl RaftWorker {
         &mut self,
         now: Time,
         event: TransportEvent,
-        proposals: &mut Vec<Proposal>,
+        forwarded: &mut Vec<(Term, Proposal)>,
         out: &mut Output<R>,
     ) {
         match event {
@@ -169,12 +172,12 @@ impl RaftWorker {
                     self.step(now, Event::Message { incarnation, message }, out);
                 }
                 FrameBody::Raft(_) => ignore(from, Ignored::Misdirected, out),
-                FrameBody::Forward { request, format, payload } => {
+                FrameBody::Forward { term, request, format, payload } => {
                     if self.forwards.accept(from, incarnation, request) {
                         let ticket = self.requests.next_ticket();
                         self.requests.add(ticket, PendingRequest::Forwarded(from, request));
                         let request = Some(request);
-                        proposals.push(Proposal { ticket, format, payload, request });
+                        forwarded.push((term, Proposal { ticket, format, payload, request }));
                     } else {
                         ignore(from, Ignored::Stale, out);
                     }
@@ -214,6 +217,26 @@ impl RaftWorker {
                 out.outgoing.notices.push(Notice::RoundTrip { peer, took });
             }
         }
+    }
+
+    /// Refuses the forwarded writes of other terms than the current one, and returns the rest. To be
+    /// called after all messages of a run, since they can change the term.
+    fn refuse_other_terms<R>(
+        &mut self,
+        now: Time,
+        forwarded: Vec<(Term, Proposal)>,
+        out: &mut Output<R>,
+    ) -> Vec<Proposal> {
+        let mut proposals = Vec::with_capacity(forwarded.len());
+        for (term, proposal) in forwarded {
+            if term == self.term {
+                proposals.push(proposal);
+            } else {
+                let reply = Reply::Refused { reason: Refusal::NotLeader, leader: self.leader };
+                self.on_answer(now, proposal.ticket, reply, out);
+            }
+        }
+        proposals
     }
 
     /// Handles the leader's refusal of a forwarded write. An acceptance needs no handling: the
@@ -307,8 +330,8 @@ impl RaftWorker {
         };
         let (node, incarnation) = self.own;
         let request = RequestId { node, incarnation, counter: client.ticket.0 };
-        out.apply.push(ApplyItem::AwaitForwarded(client));
-        let body = FrameBody::Forward { request, format, payload };
+        out.apply.push(ApplyItem::AwaitForwarded(client, self.term));
+        let body = FrameBody::Forward { term: self.term, request, format, payload };
         out.outgoing.frames.push((leader, Frame::new(body)));
     }
 
@@ -385,7 +408,7 @@ impl RaftWorker {
             }
             Effect::Answer { ticket, reply } => self.on_answer(now, ticket, reply, out),
             Effect::RoleChanged { role, term, leader } => {
-                self.on_role_changed(role, term, leader, out);
+                (self.role, self.term, self.leader) = (role, term, leader);
                 out.outgoing.notices.push(Notice::RoleChanged { role, term, leader });
             }
             Effect::SteppedDown { reason, other } => {
@@ -465,24 +488,6 @@ impl RaftWorker {
         };
         self.requests.remove_deadline(client.ticket);
         out.outgoing.answers.push(client.answer(result));
-    }
-
-    /// Handles a new role or leader. Writes that were forwarded to the last leader may be lost, so
-    /// their clients get an answer now. Writes that were proposed on this node need none yet: they
-    /// are answered when an entry is applied at their position.
-    fn on_role_changed<R>(
-        &mut self,
-        role: RoleName,
-        term: Term,
-        leader: Option<NodeId>,
-        out: &mut Output<R>,
-    ) {
-        let known = leader.map(|leader| (term, leader));
-        if known.is_some() && known != self.last_leader {
-            out.apply.push(ApplyItem::LeaderChanged);
-            self.last_leader = known;
-        }
-        (self.role, self.leader) = (role, leader);
     }
 }
 

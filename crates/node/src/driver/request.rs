@@ -113,7 +113,7 @@ pub enum NotDone {
     /// The core refused it, on this node or on the leader.
     #[error("{0}")]
     Refused(Refusal),
-    /// Its log entry was replaced by an entry of a later leader.
+    /// A later leader has committed an entry, and the log before that does not have this request.
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,
     /// The command has more than [`MAX_COMMAND_BYTES`].
@@ -130,9 +130,6 @@ pub enum NotDone {
 /// Why it is not known whether a request was performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
-    /// It was forwarded to a leader that was replaced before the entry was applied here.
-    #[error("leader changed")]
-    LeaderChanged,
     /// The deadline has passed.
     #[error("request timed out")]
     TimedOut,

@@ -39,9 +39,6 @@ pub enum Error {
     /// The request timed out. A write may have been executed.
     #[error("etcdserver: request timed out")]
     TimedOut,
-    /// The request timed out, and the leader changed during it. A write may have been executed.
-    #[error("etcdserver: request timed out, possibly due to previous leader failure")]
-    TimedOutLeaderFailed,
     /// The lease ended while its key waited for a lock. The message is that of etcd's Go client.
     #[error("mutex: session is expired")]
     LockLost,
@@ -105,7 +102,6 @@ impl From<CallError> for Error {
             RequestError::NotDone(NotDone::Stopping) | RequestError::Unknown(Unknown::Stopping) => {
                 Error::Stopped
             }
-            RequestError::Unknown(Unknown::LeaderChanged) => Error::TimedOutLeaderFailed,
         }
     }
 }

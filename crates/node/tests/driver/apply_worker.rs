@@ -5,7 +5,7 @@ use balsa::driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
 use balsa::driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
 use raft_core::{
     Entry, Event, Incarnation, Index, Membership, NodeId, Position, Refusal, RequestId,
-    SnapshotMeta, Ticket,
+    SnapshotMeta, Term, Ticket,
 };
 use raft_storage::StateMachine;
 
@@ -126,34 +126,31 @@ fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
     let earlier_start = RequestId { incarnation: Incarnation(6), ..own };
     let other_node = RequestId { node: NodeId(2), ..own };
     let items = vec![
-        ApplyItem::AwaitForwarded(waiter(4)),
+        ApplyItem::AwaitForwarded(waiter(4), Term(1)),
         ApplyItem::Entries(vec![forwarded(1, earlier_start), forwarded(2, other_node)]),
     ];
     assert_eq!(fixture.run(items), [], "ids of other nodes and earlier incarnations do not match");
     let answers = fixture.run(vec![ApplyItem::Entries(vec![forwarded(3, own)])]);
     assert_eq!(answers, [(4, written(1, 3, "f"))]);
-    assert_eq!(fixture.run(vec![ApplyItem::LeaderChanged]), []);
+    assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(2, 4, "x")])]), []);
 }
 
 #[test]
-fn at_a_change_of_leader_only_forwarded_writes_become_unknown() {
+fn a_forwarded_write_is_not_done_once_an_entry_of_a_later_term_is_applied() {
     let mut fixture = Fixture::new();
-    let forwarded = ApplyItem::AwaitForwarded(waiter(1));
-    let proposed = await_position(2, 1, 1);
-    let answers = fixture.run(vec![forwarded, proposed, ApplyItem::LeaderChanged]);
-    assert_eq!(answers, [(1, Err(RequestError::Unknown(Unknown::LeaderChanged)))]);
-    let answers = fixture.run(vec![ApplyItem::Entries(vec![entry(1, 1, "p")])]);
-    assert_eq!(
-        answers,
-        [(2, written(1, 1, "p"))],
-        "a write proposed here still waits for its entry"
-    );
+    let items = vec![
+        ApplyItem::AwaitForwarded(waiter(1), Term(1)),
+        ApplyItem::AwaitForwarded(waiter(2), Term(2)),
+        ApplyItem::Entries(vec![entry(1, 1, "a")]),
+    ];
+    assert_eq!(fixture.run(items), []);
+    assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(2, 2, "b")])]), [(1, REPLACED)]);
 }
 
 #[test]
 fn a_refused_forwarded_write_is_not_done() {
     let mut fixture = Fixture::new();
-    let forwarded = ApplyItem::AwaitForwarded(waiter(1));
+    let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
     let reason = Refusal::NotLeader;
     let answers =
         fixture.run(vec![forwarded, ApplyItem::ForwardRefused { ticket: Ticket(1), reason }]);
@@ -175,7 +172,7 @@ fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
     let items = vec![
         await_position(1, 1, 1),
         await_read(2, 1),
-        ApplyItem::AwaitForwarded(waiter(3)),
+        ApplyItem::AwaitForwarded(waiter(3), Term(1)),
         ApplyItem::Expired(Ticket(1)),
         ApplyItem::Expired(Ticket(2)),
         ApplyItem::Expired(Ticket(3)),

@@ -154,7 +154,7 @@ fn an_isolated_leader_answers_a_write_only_when_its_outcome_is_known() {
 }
 
 #[test]
-fn a_forwarded_write_fails_at_once_when_the_leader_changes() {
+fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
     let mut cluster = Cluster::new(3, 6, Limits::default());
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
@@ -164,7 +164,7 @@ fn a_forwarded_write_fails_at_once_when_the_leader_changes() {
     let sent_at = cluster.now;
     cluster.crash(leader);
     let result = cluster.answer(follower, call);
-    assert_eq!(result, Err(RequestError::Unknown(Unknown::LeaderChanged)));
+    assert_eq!(result, Err(RequestError::NotDone(NotDone::Replaced)));
     assert!(cluster.now.since(sent_at) < Duration::from_secs(1), "not after the deadline");
 }
 

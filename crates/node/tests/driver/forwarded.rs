@@ -2,9 +2,10 @@
 //!
 //! A forwarded write takes a number of steps: runs of workers, and arrivals of frames. The test
 //! repeats the same write and crashes the leader before the first step, then before the second,
-//! and so on. The write must be applied at most once, and exactly once if it was acknowledged.
-//! The client repeats it only if the error says that it was not done.
+//! and so on. The write must be applied exactly once. The client repeats it if the error says that
+//! it was not done; there must be no other error.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use balsa::driver::request::{CallId, RequestError};
@@ -40,55 +41,41 @@ const CRASHES: [Crash; 4] = [
     Crash { frames_arrive: true, restarts_at_once: true },
 ];
 
-/// What the client knows about its write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    Acknowledged,
-    Unknown,
-}
-
-/// After which errors a client repeats its write.
+/// When a client repeats its write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
     /// Only after errors that say that the write was not done.
     WhereSafe,
-    /// After all errors, even if the write may have been done.
-    Always,
+    /// Also when the leader crashes, although the write may have been done.
+    AtCrash,
 }
 
 #[test]
-fn a_forwarded_write_is_applied_at_most_once_whenever_the_leader_crashes() {
-    let (mut acknowledged, mut unknown, mut longest) = (0, 0, 0);
+fn a_forwarded_write_is_applied_exactly_once_whenever_the_leader_crashes() {
+    let mut numbers_of_calls = BTreeSet::new();
     for seed in 0..ORDERS {
         for crash in CRASHES {
             let results = crash_before_each_step(seed, crash, Retry::WhereSafe);
-            for (steps, (outcome, times)) in results.iter().enumerate() {
-                let what = format!("seed {seed}, {crash:?} after {steps} steps: {outcome:?}");
-                assert!(*times <= 1, "{what}, and done {times} times");
-                assert!(*times == 1 || *outcome == Outcome::Unknown, "{what}, and not done");
-                match outcome {
-                    Outcome::Acknowledged => acknowledged += 1,
-                    Outcome::Unknown => unknown += 1,
-                }
+            for (steps, (calls, times)) in results.into_iter().enumerate() {
+                assert_eq!(times, 1, "seed {seed}, {crash:?} after {steps} steps");
+                numbers_of_calls.insert(calls);
             }
-            longest = longest.max(results.len());
         }
     }
-    println!("{acknowledged} acknowledged, {unknown} unknown; at most {longest} steps");
-    assert!(acknowledged > 0 && unknown > 0, "both outcomes occur");
+    assert!(numbers_of_calls.is_superset(&[1, 2].into()), "some writes are lost, and some are not");
 }
 
 /// Checks the test above: it would notice a client that repeats writes which may have been
 /// done.
 #[test]
-fn a_client_that_repeats_after_all_errors_writes_twice() {
-    let results = CRASHES.map(|crash| crash_before_each_step(0, crash, Retry::Always));
+fn a_client_that_repeats_without_an_answer_writes_twice() {
+    let results = CRASHES.map(|crash| crash_before_each_step(0, crash, Retry::AtCrash));
     assert!(results.concat().iter().any(|(_, times)| *times > 1), "no write was applied twice");
 }
 
 /// Crashes the leader before the first step of a write, before the second, and so on. Returns
-/// what the client knows each time, and how many times the write was applied.
-fn crash_before_each_step(seed: u64, crash: Crash, retry: Retry) -> Vec<(Outcome, usize)> {
+/// how many times the client sent the write, and how many times it was applied.
+fn crash_before_each_step(seed: u64, crash: Crash, retry: Retry) -> Vec<(usize, usize)> {
     let results: Vec<_> =
         (0..MAX_STEPS).map_while(|steps| crash_after(seed, steps, crash, retry)).collect();
     assert!((5..MAX_STEPS).contains(&results.len()), "seed {seed}: {} steps", results.len());
@@ -97,7 +84,7 @@ fn crash_before_each_step(seed: u64, crash: Crash, retry: Retry) -> Vec<(Outcome
 
 /// Crashes the leader after `steps` steps of a write. Returns `None` if the write was answered
 /// earlier.
-fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(Outcome, usize)> {
+fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(usize, usize)> {
     let mut cluster = Cluster::new(3, seed, Limits::default());
     let leader = cluster.leader();
     // Wait until the new leader has done its initial work.
@@ -117,7 +104,8 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(O
     if crash.restarts_at_once {
         cluster.start(leader);
     }
-    let outcome = write_until_answered(&mut cluster, node, call, retry);
+    let call = if retry == Retry::AtCrash { cluster.write(node, TEXT) } else { call };
+    let calls = write_until_answered(&mut cluster, node, call);
     if !crash.restarts_at_once {
         cluster.leader();
         cluster.start(leader);
@@ -130,21 +118,16 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(O
         texts.iter().filter(|(_, text)| text == TEXT).count()
     });
     assert!(times.iter().all(|each| *each == times[0]), "the nodes differ: {times:?}");
-    Some((outcome, times[0]))
+    Some((calls, times[0]))
 }
 
-/// Waits for the answer, and repeats the write after the errors that `retry` says.
-fn write_until_answered(
-    cluster: &mut Cluster,
-    node: NodeId,
-    mut call: CallId,
-    retry: Retry,
-) -> Outcome {
-    for _ in 0..MAX_CALLS {
+/// Waits for the answer, and repeats the write while it is not done. Returns the number of calls.
+fn write_until_answered(cluster: &mut Cluster, node: NodeId, mut call: CallId) -> usize {
+    for calls in 1..=MAX_CALLS {
         match cluster.answer(node, call) {
-            Ok(_) => return Outcome::Acknowledged,
-            Err(RequestError::Unknown(_)) if retry == Retry::WhereSafe => return Outcome::Unknown,
-            Err(_) => {
+            Ok(_) => return calls,
+            Err(RequestError::Unknown(why)) => panic!("the outcome is unknown: {why}"),
+            Err(RequestError::NotDone(_)) => {
                 cluster.run_for(Duration::from_millis(500));
                 call = cluster.write(node, TEXT);
             }

@@ -228,21 +228,28 @@ fn the_error_of_a_follower_says_whether_there_is_a_leader() {
 }
 
 #[test]
-fn forwarded_writes_fail_when_there_is_a_new_leader_and_not_when_the_old_one_is_lost() {
-    let mut worker = worker();
-    let heartbeat = Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None };
-    let out = receive(&mut worker, message(PEER, heartbeat));
-    assert_eq!(out.apply, [ApplyItem::LeaderChanged]);
-    let leader_timeout = worker.next_wakeup();
-    let out = run(&mut worker, leader_timeout, RaftInbox::default());
-    assert_eq!(worker.status().leader, None);
-    assert_eq!(out.apply, []);
+fn a_leader_refuses_a_write_that_was_forwarded_in_another_term() {
+    let (mut worker, now) = leader();
+    for (counter, term) in [(1, Term(0)), (2, Term(2))] {
+        let request = RequestId { node: PEER, incarnation: Incarnation(1), counter };
+        let forward = FrameBody::Forward { term, request, format: 1, payload: command("a") };
+        let out = receive_at(&mut worker, now, frame(forward));
+        assert!(out.writes.is_empty());
+        let outcome = ForwardOutcome::Refused {
+            reason: ForwardRefusal::NotLeader,
+            leader: worker.status().leader,
+        };
+        assert_eq!(
+            out.outgoing.frames,
+            [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
+        );
+    }
 }
 
 #[test]
 fn a_follower_refuses_forwarded_writes() {
     let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
-    let forward = FrameBody::Forward { request, format: 1, payload: command("a") };
+    let forward = FrameBody::Forward { term: Term(1), request, format: 1, payload: command("a") };
     let out = receive(&mut worker(), frame(forward));
     let outcome = ForwardOutcome::Refused { reason: ForwardRefusal::NotLeader, leader: None };
     let reply = Frame::new(FrameBody::ForwardReply { request, outcome });
@@ -253,7 +260,7 @@ fn a_follower_refuses_forwarded_writes() {
 fn a_leader_puts_the_id_of_a_forwarded_write_into_its_entry() {
     let (mut worker, now) = leader();
     let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
-    let forward = FrameBody::Forward { request, format: 1, payload: command("a") };
+    let forward = FrameBody::Forward { term: Term(1), request, format: 1, payload: command("a") };
     let forwarded = receive_at(&mut worker, now, frame(forward));
     let write = RequestBody::Write { format: 1, payload: command("b") };
     let own = submit(&mut worker, now, Time::NEVER, write);

@@ -155,7 +155,8 @@ async fn record_peer_request() -> Vec<u8> {
             addresses: Vec::new(),
         };
         let request = wire::RequestId { node: 2, incarnation: 4, counter: 1 };
-        let forward = wire::Forward { request: Some(request), format: 1, payload: "value".into() };
+        let forward =
+            wire::Forward { term: 1, request: Some(request), format: 1, payload: "value".into() };
         let frame = wire::Frame { group: 0, body: Some(wire::frame::Body::Forward(forward)) };
         let messages =
             [wire::lane_request::Message::Hello(hello), wire::lane_request::Message::Frame(frame)];

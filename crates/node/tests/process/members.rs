@@ -15,12 +15,6 @@ use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
 /// The longest time without an acknowledged write while members change.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
 
-/// The errors that a write may get when the leader changes.
-const LEADER_CHANGE_ERRORS: [&str; 2] = [
-    "etcdserver: leader changed",
-    "etcdserver: request timed out, possibly due to previous leader failure",
-];
-
 /// Three members are replaced by three others, one after the other, while clients write. One
 /// new member starts as a learner, and the leader is removed, too.
 #[tokio::test(flavor = "multi_thread")]
@@ -50,13 +44,7 @@ async fn all_members_are_replaced_under_load() {
     let changes = cluster.term().await - first_term;
     println!("{} writes, longest gap {gap:?}, failed {failures:?}", record.acknowledged());
     assert!(gap < LONGEST_GAP, "no write was acknowledged for {gap:?}");
-    let is_expected = |why: &String| LEADER_CHANGE_ERRORS.iter().any(|known| why.contains(known));
-    assert!(failures.iter().all(is_expected), "{failures:?}");
-    assert!(
-        failures.len() as u64 <= 8 * changes,
-        "{} writes of 8 clients failed in {changes} changes of the leader",
-        failures.len()
-    );
+    assert!(failures.is_empty(), "in {changes} changes of the leader: {failures:?}");
     let names = cluster.connection(3).members(CALL_TIMEOUT).await.expect("the members are listed");
     let mut names: Vec<String> = names.into_iter().map(|member| member.name).collect();
     names.sort();

@@ -164,7 +164,8 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
     use wire::frame::Body as Wire;
     let body = match &frame.body {
         FrameBody::Raft(message) => Wire::Raft(message_to_wire(message)),
-        FrameBody::Forward { request, format, payload } => Wire::Forward(wire::Forward {
+        FrameBody::Forward { term, request, format, payload } => Wire::Forward(wire::Forward {
+            term: term.0,
             request: Some(request_id_to_wire(*request)),
             format: u32::from(*format),
             payload: payload.clone(),
@@ -334,6 +335,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
     let body = match required(frame.body, "the frame's body")? {
         Wire::Raft(message) => FrameBody::Raft(message_from_wire(message)?),
         Wire::Forward(forward) => FrameBody::Forward {
+            term: Term(forward.term),
             request: request_id_from_wire(forward.request)?,
             format: byte(forward.format, "a command's format")?,
             payload: forward.payload,

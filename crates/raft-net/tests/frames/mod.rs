@@ -17,8 +17,10 @@ use raft_storage::Chunk;
 pub fn any_frame() -> impl Strategy<Value = Frame> {
     let body = prop_oneof![
         10 => message().prop_map(FrameBody::Raft),
-        1 => (request_id(), any::<u8>(), payload())
-            .prop_map(|(request, format, payload)| FrameBody::Forward { request, format, payload }),
+        1 => (any::<u64>(), request_id(), any::<u8>(), payload())
+            .prop_map(|(term, request, format, payload)| {
+                FrameBody::Forward { term: Term(term), request, format, payload }
+            }),
         1 => (request_id(), forward_outcome())
             .prop_map(|(request, outcome)| FrameBody::ForwardReply { request, outcome }),
         1 => snapshot_header().prop_map(FrameBody::SnapshotHeader),

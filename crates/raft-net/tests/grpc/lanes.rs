@@ -92,12 +92,12 @@ fn a_removed_member_is_disconnected_after_some_time_without_frames() {
 
 #[test]
 fn forwarded_writes_and_their_answers_arrive() {
-    use raft_core::{Incarnation, Position, RequestId};
+    use raft_core::{Incarnation, Position, RequestId, Term};
     use raft_net::ForwardOutcome;
     let (one, two) = pair(&Options::default());
     let request = RequestId { node: NodeId(1), incarnation: Incarnation(101), counter: 5 };
     let bodies = [
-        FrameBody::Forward { request, format: 1, payload: "put a 1".into() },
+        FrameBody::Forward { term: Term(2), request, format: 1, payload: "put a 1".into() },
         FrameBody::ForwardReply { request, outcome: ForwardOutcome::Accepted(Position::new(2, 9)) },
     ];
     for body in bodies {
