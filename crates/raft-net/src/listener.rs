@@ -6,8 +6,9 @@
 //!
 //! The loop never waits for a client or a peer. Each connection has its own task.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{self, SocketAddr};
+use std::net::{self, IpAddr, SocketAddr};
 use std::os::unix::net as unix;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -123,10 +124,17 @@ impl Listener {
                 };
                 match accepted {
                     Ok(socket) => {
-                        let (handler, stop) = (handler.clone(), stop.clone());
+                        let (handler, abort) = (handler.clone(), stop.child_token());
+                        let slot = match (&tls, &limit.handshakes) {
+                            (Some(_), Some(pending)) => Some(pending.admit(&socket, &abort).await),
+                            _ => None,
+                        };
                         let handshake = handshake(socket, tls.clone(), Arc::clone(&limit));
                         tracker.spawn(async move {
-                            let connection = stop.run_until_cancelled(handshake).await;
+                            let connection = abort.run_until_cancelled(handshake).await;
+                            // The handshake is no longer pending.
+                            abort.cancel();
+                            drop(slot);
                             if let Some(connection) = connection.flatten() {
                                 handler(connection).await;
                             }
@@ -248,6 +256,7 @@ pub struct ConnectionLimit {
     reached: LogLimit,
     failed: LogLimit,
     rejected: LogLimit,
+    handshakes: Option<HandshakeLimit>,
 }
 
 impl ConnectionLimit {
@@ -257,7 +266,14 @@ impl ConnectionLimit {
         let permits = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
         let (reached, failed) = (LogLimit::new(LOG_INTERVAL), LogLimit::new(LOG_INTERVAL));
         let rejected = LogLimit::new(REJECTION_LOG_INTERVAL);
-        ConnectionLimit { remote, permits, reached, failed, rejected }
+        ConnectionLimit { remote, permits, reached, failed, rejected, handshakes: None }
+    }
+
+    /// Allows only `limit` unfinished TLS handshakes. This is for a port whose accepted connections
+    /// have no limit.
+    pub(crate) fn with_handshake_limit(self, limit: usize) -> ConnectionLimit {
+        let (permits, pending) = (Arc::new(Semaphore::new(limit)), Mutex::default());
+        ConnectionLimit { handshakes: Some(HandshakeLimit { permits, pending }), ..self }
     }
 
     /// Waits until another connection is allowed.
@@ -288,6 +304,37 @@ impl ConnectionLimit {
         if let Some(times) = self.failed.count(Instant::now()) {
             tracing::warn!(%error, times, "connection of a {} not accepted", self.remote);
         }
+    }
+}
+
+/// Limits unfinished handshakes. Anybody can begin them, and each takes a file descriptor. A node
+/// that has no descriptor for its log must stop.
+#[derive(Debug)]
+struct HandshakeLimit {
+    permits: Arc<Semaphore>,
+    /// For each address, the tokens that abort its handshakes, the oldest first.
+    pending: Mutex<BTreeMap<Option<IpAddr>, Vec<CancellationToken>>>,
+}
+
+impl HandshakeLimit {
+    /// Admits a handshake. At the limit, the address with the most handshakes loses its oldest one.
+    /// So a flood does not keep other addresses out.
+    async fn admit(&self, socket: &Socket, abort: &CancellationToken) -> OwnedSemaphorePermit {
+        {
+            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            pending.retain(|_, tokens| {
+                tokens.retain(|token| !token.is_cancelled());
+                !tokens.is_empty()
+            });
+            if self.permits.available_permits() == 0
+                && let Some(most) = pending.values().max_by_key(|tokens| tokens.len())
+            {
+                most[0].cancel();
+            }
+            let ip = remote_address(socket).map(|address| address.ip());
+            pending.entry(ip).or_default().push(abort.clone());
+        }
+        Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
     }
 }
 

@@ -172,11 +172,13 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
             };
             Health { endpoint, took: Some(took), error }
         }
-        Err(failure) => Health {
-            endpoint,
-            took: Some(started.elapsed()),
-            error: Some(failure.message().to_owned()),
-        },
+        Err(failure) => {
+            if let Some(hint) = &failure.hint {
+                terminal::print_note(hint);
+            }
+            let error = Some(failure.message().to_owned());
+            Health { endpoint, took: Some(started.elapsed()), error }
+        }
     }
 }
 

@@ -386,9 +386,11 @@ impl Servers {
             format!("{} ({})", target.name, problem.as_deref().unwrap_or("it does not answer"))
         });
         let problems: Vec<String> = problems.collect();
-        Failure::deadline().with_hint(format_args!(
-            "no connection to {}; is a server running there? --endpoints names others",
-            problems.join(", ")
-        ))
+        let problems = problems.join(", ");
+        let advice = match problems.contains("TLS") {
+            true => "see --cacert, --cert and --key (for the destination of a mirror: --dest-…)",
+            false => "is a server running there? --endpoints names others",
+        };
+        Failure::deadline().with_hint(format_args!("no connection to {problems}; {advice}"))
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use raft_net::socket::{Socket, host_of_unix_socket};
-use raft_net::tls::Tls;
+use raft_net::tls::{Tls, explain};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
@@ -156,22 +156,21 @@ impl Target {
     {
         let (stream, protocol) = DetectingStream::new(stream);
         let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
-        match protocol.await {
+        let closed = match self.tls {
+            Some(_) => "it closed the TLS connection; perhaps it refuses the client certificate",
+            None => "it took the connection and closed it again",
+        };
+        match protocol.await.map_err(|_| closed)? {
             Ok(Protocol::Http2) => channel.map_err(|error| innermost(&error)),
-            Ok(Protocol::Tls) => {
-                Err("it asks for TLS: use https://, and --cacert for a private CA".to_owned())
-            }
+            Ok(Protocol::Tls) => Err("it asks for TLS: use https://".to_owned()),
             Ok(Protocol::Http1) => {
                 Err("it speaks HTTP/1 only: is this the port for clients?".to_owned())
             }
             Ok(Protocol::Other) => {
                 Err("it does not speak HTTP/2: is this the port for clients?".to_owned())
             }
-            Err(_) if self.tls.is_some() => {
-                Err("it closed the connection after the TLS handshake: does it accept --cert?"
-                    .to_owned())
-            }
-            Err(_) => Err("it took the connection and closed it again".to_owned()),
+            Err(why) if self.tls.is_some() => Err(format!("TLS failed: {why}")),
+            Err(_) => Err(closed.to_owned()),
         }
     }
 }
@@ -259,13 +258,13 @@ impl Protocol {
 pub struct DetectingStream<S> {
     stream: S,
     first_bytes: Vec<u8>,
-    report: Option<oneshot::Sender<Protocol>>,
+    report: Option<oneshot::Sender<Result<Protocol, String>>>,
 }
 
 impl<S> DetectingStream<S> {
     /// Wraps a connection. The receiver gets the protocol, or an error if the connection ends
     /// before.
-    pub fn new(stream: S) -> (DetectingStream<S>, oneshot::Receiver<Protocol>) {
+    pub fn new(stream: S) -> (DetectingStream<S>, oneshot::Receiver<Result<Protocol, String>>) {
         let (report, protocol) = oneshot::channel();
         (DetectingStream { stream, first_bytes: Vec::new(), report: Some(report) }, protocol)
     }
@@ -280,7 +279,7 @@ impl<S> DetectingStream<S> {
         {
             self.first_bytes = Vec::new();
             // The receiver may be gone.
-            let _ = report.send(protocol);
+            let _ = report.send(Ok(protocol));
         }
     }
 }
@@ -293,8 +292,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for DetectingStream<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if matches!(polled, Poll::Ready(Ok(()))) {
-            self.inspect(&buffer.filled()[before..]);
+        match &polled {
+            Poll::Ready(Ok(())) => self.inspect(&buffer.filled()[before..]),
+            // With TLS 1.3, this is how a client learns that its certificate is refused.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                if let Some(report) = self.report.take() {
+                    let _ = report.send(Err(explain(error)));
+                }
+            }
+            Poll::Ready(Err(_)) | Poll::Pending => {}
         }
         polled
     }

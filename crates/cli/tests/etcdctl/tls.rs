@@ -34,7 +34,7 @@ fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
         (format!("https://{other_host} --insecure-skip-tls-verify {alice}"), None),
         (format!("https://{other_host} {ca} {alice}"), Some("not valid for name")),
         (format!("https://{tls} {alice}"), Some("unknown authority")),
-        (format!("https://{tls} {ca}"), Some("does it accept --cert")),
+        (format!("https://{tls} {ca}"), Some("client certificate")),
         (format!("{plain} {ca}"), Some("TLS failed")),
         (format!("{tls} {ca} --cert alice.pem"), Some("must both be given")),
         (format!("{tls} {ca} --cert alice.pem --key n1.key"), Some("not the key of alice.pem")),

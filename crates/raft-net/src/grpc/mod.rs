@@ -72,6 +72,8 @@ use shared::Shared;
 
 /// The maximum size of the parts around a frame in a gRPC message.
 const ENVELOPE_BYTES: usize = 64;
+/// The maximum number of unfinished TLS handshakes on one socket for peers.
+const MAX_HANDSHAKES: usize = 64;
 
 /// The settings of a [`GrpcTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,7 +176,8 @@ impl GrpcTransport {
     ) -> io::Result<()> {
         let port = PeerPort::new(&self.shared, member_service, &self.tasks, &self.stop);
         // The limit of the client port leaves enough file descriptors for peers.
-        let limit = Arc::new(ConnectionLimit::new("peer", usize::MAX));
+        let limit = ConnectionLimit::new("peer", usize::MAX);
+        let limit = Arc::new(limit.with_handshake_limit(MAX_HANDSHAKES));
         let serve = |stream| port.serve(stream);
         listener.into().serve(&self.runtime, &self.tasks, &self.stop, &limit, serve)
     }

@@ -1,20 +1,20 @@
 //! The settings of TLS, and how their files become configurations of `rustls`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs};
 
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
 use x509_parser::prelude::{Validity, X509Version, parse_x509_certificate, parse_x509_crl};
 
-use super::verify::Verifier;
+use super::verify::{Revoked, Verifier, reason};
 
 /// The settings of a [`Tls`](super::Tls). They have the meanings of etcd's flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,8 +27,8 @@ pub struct TlsConfig {
     /// certificate from one of them. Without it, servers need one from the system's CAs, and
     /// clients need none.
     pub trusted_ca_file: Option<PathBuf>,
-    /// A file with revocation lists: one in DER, or several in PEM. As in etcd, only the serial
-    /// numbers count, not the issuer, the signature or the dates of a list.
+    /// A file with revocation lists: one in DER, or several in PEM. As in etcd, the signature
+    /// and the dates of a list are not checked.
     pub crl_file: Option<PathBuf>,
     /// If not empty, the other side's certificate must have one of these common names.
     pub allowed_common_names: Vec<String>,
@@ -36,6 +36,9 @@ pub struct TlsConfig {
     pub allowed_hostnames: Vec<String>,
     /// Whether a client whose certificate names hosts must connect from one of them.
     pub checks_client_address: bool,
+    /// Whether the other side has the same settings, as the members of a cluster do. Then changed
+    /// files are refused if they would not accept their own certificate.
+    pub is_symmetric: bool,
     /// Whether every server is accepted. Then TLS only protects against attackers who cannot
     /// redirect the connection.
     pub skips_server_verification: bool,
@@ -92,8 +95,8 @@ impl TlsError {
     }
 }
 
-/// The contents of all files that a [`TlsConfig`] names.
-pub(super) type FileContents = BTreeMap<PathBuf, Vec<u8>>;
+/// The contents of all files that a [`TlsConfig`] names, or why they cannot be read.
+pub(super) type FileContents = BTreeMap<PathBuf, Result<Vec<u8>, TlsError>>;
 
 /// What handshakes need.
 pub(super) struct Loaded {
@@ -115,21 +118,77 @@ impl TlsConfig {
         TlsConfig {
             cert: Some(CertFiles { cert_file: cert_file.into(), key_file: key_file.into() }),
             trusted_ca_file: Some(trusted_ca_file.into()),
+            is_symmetric: true,
             ..TlsConfig::default()
         }
     }
 
-    pub(super) fn read_files(&self) -> Result<FileContents, TlsError> {
-        let read = |path: &PathBuf| match fs::read(path) {
-            Ok(bytes) => Ok((path.clone(), bytes)),
-            Err(error) => Err(TlsError::file(path, error)),
-        };
+    /// Checks the settings, without the files.
+    pub(super) fn check(&self) -> Result<(), TlsError> {
+        let has_names = !self.allowed_common_names.is_empty() || !self.allowed_hostnames.is_empty();
+        if self.trusted_ca_file.is_none() && (has_names || self.crl_file.is_some()) {
+            let why = "allowed names and revocation lists need a file of trusted CAs";
+            return Err(TlsError::Config(why.to_owned()));
+        }
+        for name in &self.cipher_suites {
+            if aws_lc_rs::DEFAULT_CIPHER_SUITES.iter().any(|suite| has_name(suite, name)) {
+                continue;
+            }
+            // Lists that were written for etcd often have these.
+            if !["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_128_"].iter().any(|old| name.contains(old)) {
+                return Err(TlsError::Config(format!("unexpected TLS cipher suite {name:?}")));
+            }
+            tracing::warn!(name, "this cipher suite is outdated and never used");
+        }
+        Ok(())
+    }
+
+    /// The files, in groups that can change without the others.
+    pub(super) fn file_groups(&self) -> [Vec<&PathBuf>; 3] {
         let own = self.own_certs().flat_map(|files| [&files.cert_file, &files.key_file]);
-        own.chain(&self.trusted_ca_file).chain(&self.crl_file).map(read).collect()
+        [self.crl_file.iter().collect(), self.trusted_ca_file.iter().collect(), own.collect()]
+    }
+
+    pub(super) fn read_files(&self) -> FileContents {
+        let read = |path| fs::read(path).map_err(|error| TlsError::file(path, error));
+        self.file_groups().into_iter().flatten().map(|path| (path.clone(), read(path))).collect()
+    }
+
+    /// Loads changed files, unless the other side would refuse this one after the change.
+    pub(super) fn reload(
+        &self,
+        contents: &FileContents,
+        in_use: &FileContents,
+    ) -> Result<Loaded, TlsError> {
+        self.check_dates(contents, in_use)?;
+        let loaded = self.load(contents)?;
+        // A revocation always applies, even to this side's own certificate.
+        let is_revocation = contents
+            .iter()
+            .all(|(path, read)| in_use[path] == *read || self.crl_file.as_ref() == Some(path));
+        if self.is_symmetric
+            && !is_revocation
+            && let Err(error) = self.check_own_cert(&loaded, contents)
+            && self.check_own_cert(&self.load(in_use)?, in_use).is_ok()
+        {
+            return Err(error);
+        }
+        Ok(loaded)
+    }
+
+    /// Checks that a server with these files accepts a client with the same files.
+    fn check_own_cert(&self, loaded: &Loaded, contents: &FileContents) -> Result<(), TlsError> {
+        let (Some(files), Some(_)) = (self.own_certs().last(), &self.trusted_ca_file) else {
+            return Ok(());
+        };
+        let chain = certificates(&files.cert_file, contents)?;
+        loaded.verifier.check_client(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
+            TlsError::file(&files.cert_file, format!("peers would refuse it: {}", reason(&error)))
+        })
     }
 
     pub(super) fn load(&self, contents: &FileContents) -> Result<Loaded, TlsError> {
-        let provider = Arc::new(self.provider()?);
+        let provider = Arc::new(self.provider());
         let allowed = self.min_version.unwrap_or(TlsVersion::V1_2)
             ..=self.max_version.unwrap_or(TlsVersion::V1_3);
         let versions: Vec<_> = [(TlsVersion::V1_2, &TLS12), (TlsVersion::V1_3, &TLS13)]
@@ -139,10 +198,14 @@ impl TlsConfig {
         let no_suite =
             |_| TlsError::Config("no allowed TLS version has an allowed cipher suite".to_owned());
 
-        let cas = self.trusted_ca_file.as_ref().map(|path| certificates(path, contents));
         let revoked = self.crl_file.as_ref().map(|path| revoked_serials(path, contents));
-        let (cas, revoked) = (cas.transpose()?, revoked.transpose()?.unwrap_or_default());
-        let verifier = Arc::new(Verifier::new(self, cas.unwrap_or_default(), revoked, &provider)?);
+        let mut verifier = Verifier::new(self, revoked.transpose()?.unwrap_or_default(), &provider);
+        if let Some(path) = &self.trusted_ca_file {
+            for cert in certificates(path, contents)? {
+                verifier.trust(&cert).map_err(|error| TlsError::file(path, reason(&error)))?;
+            }
+        }
+        let verifier = Arc::new(verifier);
 
         let server = self.cert.as_ref().map(|files| {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -193,23 +256,13 @@ impl TlsConfig {
     }
 
     /// The algorithms, with the allowed cipher suites.
-    fn provider(&self) -> Result<CryptoProvider, TlsError> {
+    fn provider(&self) -> CryptoProvider {
         let mut provider = aws_lc_rs::default_provider();
-        for name in &self.cipher_suites {
-            if provider.cipher_suites.iter().any(|suite| has_name(suite, name)) {
-                continue;
-            }
-            // Lists that were written for etcd often have these.
-            if !["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_128_"].iter().any(|old| name.contains(old)) {
-                return Err(TlsError::Config(format!("unexpected TLS cipher suite {name:?}")));
-            }
-            tracing::warn!(name, "this cipher suite is outdated and never used");
-        }
         provider.cipher_suites.retain(|suite| {
             let is_listed = self.cipher_suites.iter().any(|name| has_name(suite, name));
             is_listed || self.cipher_suites.is_empty() || suite.tls13().is_some()
         });
-        Ok(provider)
+        provider
     }
 }
 
@@ -243,9 +296,8 @@ impl CertFiles {
     /// Whether both files can be read, belong together, and are valid now.
     pub fn are_valid(&self) -> bool {
         let config = TlsConfig { cert: Some(self.clone()), ..TlsConfig::default() };
-        config.read_files().is_ok_and(|contents| {
-            config.load(&contents).and(config.check_dates(&contents, &FileContents::new())).is_ok()
-        })
+        let contents = config.read_files();
+        config.load(&contents).and(config.check_dates(&contents, &FileContents::new())).is_ok()
     }
 
     fn load(
@@ -255,7 +307,7 @@ impl CertFiles {
     ) -> Result<Arc<SingleCertAndKey>, TlsError> {
         self.dates(contents)?;
         let invalid_key = |why: &str| TlsError::file(&self.key_file, why);
-        let key = PrivateKeyDer::from_pem_slice(&contents[&self.key_file])
+        let key = PrivateKeyDer::from_pem_slice(&contents[&self.key_file].clone()?)
             .map_err(|_| invalid_key("it has no private key in PEM, or the key is encrypted"))?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             invalid_key("the key must be RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")
@@ -296,13 +348,13 @@ fn certificates(
     Ok(found)
 }
 
-/// The serial numbers in the revocation lists of a file, big-endian.
-fn revoked_serials(path: &Path, contents: &FileContents) -> Result<BTreeSet<Vec<u8>>, TlsError> {
+/// The serial numbers in the revocation lists of a file.
+fn revoked_serials(path: &Path, contents: &FileContents) -> Result<Revoked, TlsError> {
     let mut lists: Vec<CertificateRevocationListDer<'_>> = pem_sections(path, contents)?;
     if lists.is_empty() {
-        lists.push(contents[path].as_slice().into());
+        lists.push(contents[path].clone()?.into());
     }
-    let mut serials = BTreeSet::new();
+    let mut serials = Revoked::new();
     for list in &lists {
         let Ok(([], list)) = parse_x509_crl(list) else {
             return Err(TlsError::file(
@@ -310,12 +362,17 @@ fn revoked_serials(path: &Path, contents: &FileContents) -> Result<BTreeSet<Vec<
                 "it must have revocation lists in PEM, or one in DER",
             ));
         };
-        serials.extend(list.iter_revoked_certificates().map(|cert| cert.serial().to_bytes_be()));
+        for cert in list.iter_revoked_certificates() {
+            serials
+                .entry(cert.serial().to_bytes_be())
+                .or_default()
+                .insert(list.issuer().to_string());
+        }
     }
     Ok(serials)
 }
 
 fn pem_sections<T: PemObject>(path: &Path, contents: &FileContents) -> Result<Vec<T>, TlsError> {
-    let sections: Result<_, _> = T::pem_slice_iter(&contents[path]).collect();
+    let sections: Result<_, _> = T::pem_slice_iter(&contents[path].clone()?).collect();
     sections.map_err(|_| TlsError::file(path, "a PEM section is damaged or incomplete"))
 }

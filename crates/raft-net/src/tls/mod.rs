@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Changed files are used within about a second, for new connections. If one of them is invalid,
-//! the error is logged and the previous contents of all files stay in use. An accepted connection
-//! is closed if the changed files no longer allow the certificate of its client.
+//! the error is logged and its previous contents stay in use. An accepted connection is closed
+//! if the changed files no longer allow the certificate of its client.
 //!
 //! Each [`Tls`] has a thread for the handshakes that it accepts. Anybody can begin a handshake, and
 //! each costs a signature. On that thread, they delay neither requests nor heartbeats.
@@ -19,6 +19,7 @@ use std::fmt;
 use std::future::pending;
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,6 +34,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use config::{CertFiles, TlsConfig, TlsError, TlsVersion};
+pub use verify::explain;
 
 use crate::socket::Socket;
 use config::{FileContents, Loaded};
@@ -77,7 +79,8 @@ impl Tls {
     ///
     /// If a file is missing or invalid, or the settings contradict each other.
     pub fn load(config: TlsConfig) -> Result<Tls, TlsError> {
-        let contents = config.read_files()?;
+        config.check()?;
+        let contents = config.read_files();
         let first = config.load(&contents)?;
         // As in etcd, this does not stop a start: the clock may be wrong.
         if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
@@ -121,7 +124,7 @@ impl Tls {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.0.loaded.borrow().client));
         let connecting = connector.with_alpn(vec![protocol.into()]).connect(name, socket);
-        connecting.await.map_err(verify::explain)
+        connecting.await.map_err(explained)
     }
 
     /// Does the handshake as a server, without a time limit.
@@ -136,7 +139,7 @@ impl Tls {
         let handshake = async move {
             let config = loaded.server.clone();
             let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
-            let stream = TlsAcceptor::from(config).accept(socket).await.map_err(verify::explain)?;
+            let stream = TlsAcceptor::from(config).accept(socket).await.map_err(explained)?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             if let (Some(cert), Some(address)) = (chain.first(), address_to_check) {
                 verify::check_address(cert, address.ip()).await?;
@@ -189,6 +192,10 @@ impl Drop for Shared {
     }
 }
 
+fn explained(error: io::Error) -> io::Error {
+    io::Error::other(explain(&error))
+}
+
 /// Reads the files again and again, and publishes each valid change.
 async fn follow_files(
     config: TlsConfig,
@@ -197,7 +204,7 @@ async fn follow_files(
     errors: watch::Sender<Option<TlsError>>,
 ) {
     let config = Arc::new(config);
-    let mut previous = Ok(in_use.clone());
+    let mut previous = in_use.clone();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let files = Arc::clone(&config);
@@ -210,16 +217,25 @@ async fn follow_files(
             previous = read;
             continue;
         }
-        let reloaded = read.and_then(|contents| {
+        // Takes these files into use, if they have changed.
+        let mut take = |paths: &[&PathBuf]| {
+            let mut contents = in_use.clone();
+            contents.extend(paths.iter().map(|&path| (path.clone(), read[path].clone())));
             if contents != in_use {
-                config.check_dates(&contents, &in_use)?;
-                reloads.send_replace(Arc::new(config.load(&contents)?));
-                tracing::info!(tls_info = %config, "reloaded TLS files");
+                reloads.send_replace(Arc::new(config.reload(&contents, &in_use)?));
+                let files: Vec<_> =
+                    paths.iter().filter(|&&path| read[path] != in_use[path]).collect();
+                tracing::info!(?files, "reloaded TLS files");
                 in_use = contents;
             }
             Ok(())
-        });
-        let error = reloaded.err();
+        };
+        let groups = config.file_groups();
+        let error = take(&groups.concat()).err();
+        if error.is_some() {
+            // A broken key must not delay a revocation. The error is known already.
+            groups.iter().for_each(|group| drop(take(group)));
+        }
         let is_new = errors.send_replace(error.clone()) != error;
         if let Some(error) = error.filter(|_| is_new) {
             tracing::error!(%error, "TLS files are invalid: the previous ones stay in use");
@@ -242,7 +258,8 @@ async fn wait_until_refused(
         if !current.trusts_the_same(&verifier)
             && let Err(error) = current.check_client(cert, intermediates, accepted_at)
         {
-            tracing::warn!(%error, "connection closed: its certificate is no longer accepted");
+            let (subject, error) = (verify::subject(cert), verify::reason(&error));
+            tracing::warn!(subject, error, "connection closed: the client is no longer accepted");
             return;
         }
         verifier = current;

@@ -1,28 +1,30 @@
 //! Decides whether the certificate of the other side is accepted.
 //!
 //! `rustls` checks the chain up to a trusted CA: signatures, dates, purpose and host name. This
-//! module adds what etcd checks besides: revoked serial numbers, allowed names, and the address
-//! that a peer connects from.
+//! module adds what etcd checks besides: the dates and the purpose of that CA, revoked serial
+//! numbers, allowed names, and the address that a peer connects from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{self, CryptoProvider};
+use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
+    RootCertStore, SignatureScheme,
 };
 use tokio::task::JoinSet;
-use x509_parser::prelude::{ASN1Time, GeneralName, X509Certificate, parse_x509_certificate};
+use x509_parser::prelude::{
+    ASN1Time, GeneralName, Validity, X509Certificate, X509Version, parse_x509_certificate,
+};
 
-use super::config::{TlsConfig, TlsError};
+use super::config::TlsConfig;
 
 /// The CAs of the operating system. They are read when they are first needed.
 static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -31,50 +33,69 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
+/// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
+pub(super) type Revoked = BTreeMap<Vec<u8>, BTreeSet<String>>;
+
 /// Checks certificates of clients and of servers.
 #[derive(Debug)]
 pub(super) struct Verifier {
     config: TlsConfig,
-    /// The certificates in the file of trusted CAs. Empty without that file.
-    cas: Vec<CertificateDer<'static>>,
-    /// The same, parsed.
-    roots: Arc<RootCertStore>,
-    /// `None` if clients need no certificate.
-    client_chains: Option<Arc<dyn ClientCertVerifier>>,
-    revoked_serials: BTreeSet<Vec<u8>>,
-    algorithms: WebPkiSupportedAlgorithms,
+    /// The certificates in the file of trusted CAs that are not revoked.
+    trusted: Vec<TrustedCert>,
+    /// Their names, by which a client chooses its certificate.
+    subjects: Vec<DistinguishedName>,
+    revoked: Revoked,
+    provider: Arc<CryptoProvider>,
+}
+
+/// A certificate in the file of trusted CAs. As in etcd, the other side may present this very
+/// certificate, or, if it is a CA, one that it has signed.
+#[derive(Debug, PartialEq)]
+struct TrustedCert {
+    der: CertificateDer<'static>,
+    /// `None` if it may not sign certificates.
+    anchor: Option<TrustAnchor<'static>>,
+    dates: Validity,
+    is_for_clients: bool,
+    is_for_servers: bool,
 }
 
 impl Verifier {
-    pub fn new(
-        config: &TlsConfig,
-        cas: Vec<CertificateDer<'static>>,
-        revoked_serials: BTreeSet<Vec<u8>>,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Verifier, TlsError> {
-        let (mut roots, mut client_chains) = (Arc::new(RootCertStore::empty()), None);
-        if let Some(path) = &config.trusted_ca_file {
-            for ca in &cas {
-                let added = Arc::make_mut(&mut roots).add(ca.clone());
-                added.map_err(|error| TlsError::file(path, error))?;
-            }
-            let chains =
-                WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-            client_chains = Some(chains.build().map_err(|error| TlsError::file(path, error))?);
-        } else if config.crl_file.is_some()
-            || !config.allowed_common_names.is_empty()
-            || !config.allowed_hostnames.is_empty()
-        {
-            let why = "allowed names and revocation lists need a file of trusted CAs";
-            return Err(TlsError::Config(why.to_owned()));
+    pub fn new(config: &TlsConfig, revoked: Revoked, provider: &Arc<CryptoProvider>) -> Verifier {
+        let (config, provider) = (config.clone(), Arc::clone(provider));
+        Verifier { config, trusted: Vec::new(), subjects: Vec::new(), revoked, provider }
+    }
+
+    /// Adds a certificate from the file of trusted CAs.
+    pub fn trust(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
+        let cert = parse(der)?;
+        if self.is_revoked_by_issuer(&cert) {
+            return Ok(());
         }
-        let (config, algorithms) = (config.clone(), provider.signature_verification_algorithms);
-        Ok(Verifier { config, cas, roots, client_chains, revoked_serials, algorithms })
+        let (Ok(usage), Ok(purposes)) = (cert.key_usage(), cert.extended_key_usage()) else {
+            return Err(CertificateError::BadEncoding.into());
+        };
+        // Version 1 has no field that marks a CA.
+        let is_ca = cert.is_ca() || cert.version() == X509Version::V1;
+        let mut store = RootCertStore::empty();
+        if is_ca && usage.is_none_or(|usage| usage.value.key_cert_sign()) {
+            store.add(der.clone())?;
+        }
+        let purposes = purposes.map(|purposes| purposes.value).filter(|purposes| !purposes.any);
+        self.subjects.push(cert.subject().as_raw().to_vec().into());
+        self.trusted.push(TrustedCert {
+            der: der.clone(),
+            anchor: store.roots.pop(),
+            dates: cert.validity().clone(),
+            is_for_clients: purposes.is_none_or(|purposes| purposes.client_auth),
+            is_for_servers: purposes.is_none_or(|purposes| purposes.server_auth),
+        });
+        Ok(())
     }
 
     /// Whether both have the same CAs and revocations.
     pub fn trusts_the_same(&self, other: &Verifier) -> bool {
-        self.cas == other.cas && self.revoked_serials == other.revoked_serials
+        self.trusted == other.trusted && self.revoked == other.revoked
     }
 
     pub fn check_client(
@@ -83,19 +104,41 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        if !self.is_trusted_ca(cert, now) {
-            let chains = self.client_chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        if let Some(roots) = self.roots_for(cert, now, |trusted| trusted.is_for_clients) {
+            let chains =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone());
+            let chains = chains.build().map_err(|_no_roots| CertificateError::UnknownIssuer)?;
             chains.verify_client_cert(cert, intermediates, now)?;
         }
         self.check_lists(cert, intermediates)
     }
 
-    /// Whether the certificate is itself one of the trusted CAs, and valid. `openssl req -x509`
-    /// makes such certificates. etcd accepts them for servers and clients; `rustls` does not.
-    fn is_trusted_ca(&self, cert: &CertificateDer<'_>, now: UnixTime) -> bool {
-        let Ok(now) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else { return false };
-        self.cas.contains(cert)
-            && parse(cert).is_ok_and(|cert| cert.is_ca() && cert.validity().is_valid_at(now))
+    /// The CAs to one of which the chain of a certificate must lead: those that are valid now and
+    /// have the right purpose. `None` if the certificate is trusted itself.
+    fn roots_for(
+        &self,
+        cert: &CertificateDer<'_>,
+        now: UnixTime,
+        has_purpose: fn(&TrustedCert) -> bool,
+    ) -> Option<RootCertStore> {
+        if self.config.trusted_ca_file.is_none() {
+            return Some(SYSTEM_ROOTS.clone());
+        }
+        let now = ASN1Time::from_timestamp(now.as_secs().cast_signed()).ok();
+        let usable = self.trusted.iter().filter(|trusted| {
+            has_purpose(trusted) && now.is_some_and(|now| trusted.dates.is_valid_at(now))
+        });
+        let is_trusted = usable.clone().any(|trusted| trusted.der == *cert);
+        (!is_trusted).then(|| usable.filter_map(|trusted| trusted.anchor.clone()).collect())
+    }
+
+    fn is_revoked_by_issuer(&self, cert: &X509Certificate<'_>) -> bool {
+        let issuers = self.revoked.get(&cert.serial.to_bytes_be());
+        issuers.is_some_and(|issuers| issuers.contains(&cert.issuer().to_string()))
+    }
+
+    fn algorithms(&self) -> &crypto::WebPkiSupportedAlgorithms {
+        &self.provider.signature_verification_algorithms
     }
 
     /// Checks a trusted chain against the revocation lists and the allowed names.
@@ -104,12 +147,16 @@ impl Verifier {
         cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
-        for link in intermediates.iter().chain([cert]) {
-            if self.revoked_serials.contains(&parse(link)?.serial.to_bytes_be()) {
-                return Err(CertificateError::Revoked.into());
-            }
-        }
         let parsed = parse(cert)?;
+        // As in etcd, the serial number alone revokes the certificate. For a CA the issuer must
+        // match too: a CA often has the same number as the first certificate that it has issued.
+        let mut is_revoked = self.revoked.contains_key(&parsed.serial.to_bytes_be());
+        for ca in intermediates {
+            is_revoked |= self.is_revoked_by_issuer(&parse(ca)?);
+        }
+        if is_revoked {
+            return Err(CertificateError::Revoked.into());
+        }
         // As in Go, the last one counts if there are several.
         let common_name = parsed.subject().iter_common_name().last();
         let common_name = common_name.and_then(|name| name.as_str().ok());
@@ -126,11 +173,11 @@ impl Verifier {
 impl ClientCertVerifier for Verifier {
     /// If this is true, a certificate is required.
     fn offer_client_auth(&self) -> bool {
-        self.client_chains.is_some()
+        self.config.trusted_ca_file.is_some()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.client_chains.as_ref().map_or(&[], |chains| chains.root_hint_subjects())
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -148,7 +195,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, cert, signature, &self.algorithms)
+        crypto::verify_tls12_signature(message, cert, signature, self.algorithms())
     }
 
     fn verify_tls13_signature(
@@ -157,11 +204,11 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, cert, signature, &self.algorithms)
+        crypto::verify_tls13_signature(message, cert, signature, self.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        self.algorithms().supported_schemes()
     }
 }
 
@@ -178,9 +225,8 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let parsed = ParsedCertificate::try_from(cert)?;
-        if !self.is_trusted_ca(cert, now) {
-            let roots = if self.cas.is_empty() { &*SYSTEM_ROOTS } else { &*self.roots };
-            let all = self.algorithms.all;
+        if let Some(roots) = &self.roots_for(cert, now, |trusted| trusted.is_for_servers) {
+            let all = self.algorithms().all;
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
         }
         verify_server_name(&parsed, host)?;
@@ -193,7 +239,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, cert, signature, &self.algorithms)
+        crypto::verify_tls12_signature(message, cert, signature, self.algorithms())
     }
 
     fn verify_tls13_signature(
@@ -202,11 +248,11 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, cert, signature, &self.algorithms)
+        crypto::verify_tls13_signature(message, cert, signature, self.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        self.algorithms().supported_schemes()
     }
 }
 
@@ -221,15 +267,19 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     if !names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
         return Ok(());
     }
+    let has_ip = move |host: &str| {
+        dns_lookup::lookup_host(host).is_ok_and(|mut all| all.any(|one| one == ip))
+    };
     // All at the same time, since the lookup of an unknown name can take seconds.
     let mut lookups = JoinSet::new();
     for name in names {
         let GeneralName::DNSName(name) = name else { continue };
         let name = name.to_ascii_lowercase();
         lookups.spawn_blocking(move || match name.strip_prefix('*') {
+            // The owner of an address can give it any name, so the name must lead back to it.
             Some(domain) => dns_lookup::lookup_addr(&ip)
-                .is_ok_and(|found| found.to_ascii_lowercase().ends_with(domain)),
-            None => dns_lookup::lookup_host(&name).is_ok_and(|mut all| all.any(|one| one == ip)),
+                .is_ok_and(|found| found.to_ascii_lowercase().ends_with(domain) && has_ip(&found)),
+            None => has_ip(&name),
         });
     }
     while let Some(matches) = lookups.join_next().await {
@@ -240,28 +290,56 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     Err(io::Error::other(format!(
         "{ip} is none of the hosts in the certificate of {:?}; add it there, or see \
          --peer-skip-client-san-verification",
-        parsed.subject().to_string()
+        subject(cert)
     )))
 }
 
-/// Puts the common errors of a handshake into words that say what to change.
-pub(super) fn explain(error: io::Error) -> io::Error {
-    let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+/// Puts the common errors of a TLS connection into words that say what to change.
+pub fn explain(error: &io::Error) -> String {
+    error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), reason)
+}
+
+pub(super) fn reason(error: &Error) -> String {
+    use AlertDescription as Alert;
+    let why = match error {
+        Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             "the other side does not use TLS"
         }
-        Some(Error::NoCertificatesPresented) => "the client sent no certificate of a trusted CA",
-        Some(Error::InvalidCertificate(error)) => match error {
-            CertificateError::UnknownIssuer => "the certificate is signed by an unknown authority",
+        Error::NoCertificatesPresented => "the client sent no certificate of a trusted CA",
+        Error::AlertReceived(Alert::CertificateRequired) => {
+            "the server requires a client certificate"
+        }
+        Error::AlertReceived(
+            alert @ (Alert::AccessDenied
+            | Alert::BadCertificate
+            | Alert::CertificateExpired
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::DecryptError
+            | Alert::UnknownCA
+            | Alert::UnsupportedCertificate),
+        ) => {
+            return format!("the other side refuses this side's certificate: {alert:?}");
+        }
+        Error::InvalidCertificate(error) => match error {
+            // The signature is bad if another CA has the name of a trusted one.
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                "the certificate is signed by an unknown authority, or by an expired one"
+            }
             CertificateError::Revoked => "the certificate is revoked",
             CertificateError::ApplicationVerificationFailure => {
                 "the certificate has none of the allowed names"
             }
-            other => return io::Error::other(format!("the certificate is invalid: {other}")),
+            other => return format!("the certificate is invalid: {other}"),
         },
-        _ => return error,
+        _ => return error.to_string(),
     };
-    io::Error::other(why)
+    why.to_owned()
+}
+
+/// The subject of a certificate, for the log.
+pub(super) fn subject(cert: &CertificateDer<'_>) -> String {
+    parse(cert).map(|cert| cert.subject().to_string()).unwrap_or_default()
 }
 
 fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    IsCa, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 
 use crate::harness::TestCluster;
@@ -21,8 +22,14 @@ pub struct Ca {
 
 impl Ca {
     pub fn new(folder: &Path, name: &str) -> Ca {
+        Ca::new_with(folder, name, |_| {})
+    }
+
+    /// As [`Ca::new`], with changed parameters.
+    pub fn new_with(folder: &Path, name: &str, change: fn(&mut CertificateParams)) -> Ca {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
         let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
         let ca = Ca { issuer, folder: folder.to_owned() };
@@ -88,6 +95,11 @@ fn params(name: &str, hosts: &[&str]) -> CertificateParams {
 /// Makes a certificate one that has expired.
 pub fn expire(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
+}
+
+/// Makes a certificate one that only servers may use.
+pub fn for_servers(params: &mut CertificateParams) {
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 }
 
 impl TestCluster {

@@ -12,13 +12,13 @@ use std::process::Command;
 use balsa::{Tls, TlsConfig};
 use raft_net::socket::Socket;
 use raft_net::tls::ClientStream;
-use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
+use rcgen::{IsCa, date_time_ymd};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
-use certificates::{Ca, SOURCE, expire};
+use certificates::{Ca, SOURCE, expire, for_servers};
 
 /// Whether `curl` gets an answer. `cert` is the name of its certificate, or empty.
 fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
@@ -68,9 +68,19 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         let ca = cluster.use_mutual_tls();
         ca.issue_with("expired", &[], expire);
         ca.issue_with("future", &[], |params| params.not_before = date_time_ymd(2999, 1, 1));
-        ca.issue_with("server-only", &[], |params| {
-            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        });
+        ca.issue_with("server-only", &[], for_servers);
+        // These are in the file of trusted CAs, but must not vouch for clients.
+        let unfit = [
+            Ca::new_with(cluster.folder(), "no-ca", |params| params.is_ca = IsCa::ExplicitNoCa),
+            Ca::new_with(cluster.folder(), "expired-ca", expire),
+            Ca::new_with(cluster.folder(), "server-ca", for_servers),
+        ];
+        for (issuer, name) in unfit.iter().zip(["of-no-ca", "of-expired-ca", "of-server-ca"]) {
+            issuer.issue(name, &[]);
+        }
+        ca.write("trusted.pem", unfit.iter().chain([&ca]).map(Ca::pem).collect::<String>());
+        cluster
+            .add_flags(0, "--trusted-ca-file=@/trusted.pem --peer-trusted-ca-file=@/trusted.pem");
         ca.issue("revoked", &[]);
         ca.revoke(&["revoked"]);
         ca.issue("by-name", &["localhost"]);
@@ -94,6 +104,11 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
             ("revoked", false, false),
             ("foreign", false, false),
             ("other-ca", false, false),
+            ("no-ca", true, true),
+            ("of-no-ca", false, false),
+            ("expired-ca", false, false),
+            ("of-expired-ca", false, false),
+            ("of-server-ca", false, false),
         ] {
             for version in ["--tlsv1.3", "--tls-max 1.2"] {
                 let found = (
@@ -193,13 +208,20 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
         assert_eq!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
     }
 
-    cluster.issue_for(&ca, 0);
+    // The certificate is still broken.
     ca.revoke(&["stolen"]);
     let end = timeout(STEP_TIMEOUT, stolen.read_to_end(&mut Vec::new())).await;
     assert!(end.is_ok(), "the connection with the revoked certificate is closed");
     assert!(!is_answered(&cluster, &client_url(&cluster), "stolen", ""));
+
+    cluster.issue_for(&ca, 0);
+    cluster.wait_for_log_lines(0, &["reloaded TLS files", "node0.pem"], 2).await;
     assert_ne!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
     request_version(&mut kept).await;
+
+    cluster.issue_for(&Ca::new(cluster.folder(), "other-ca"), 0);
+    cluster.wait_for_log(0, &["peers would refuse it", "unknown authority"]).await;
+    assert!(is_answered(&cluster, &cluster.tls_peer_url(0), "client", ""));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -225,6 +247,22 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
     cluster.wait_for_log(0, &["rejected connection on peer endpoint"]).await;
     assert!(cluster.metric(0, "balsa_tls_handshakes_failed_total").await > 100.0);
     assert!(cluster.log(0).matches("rejected connection").count() < 50, "the log is not flooded");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_of_the_peer_port_takes_few_descriptors_and_keeps_no_member_out() {
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    cluster.use_mutual_tls();
+    cluster.start_all().await;
+    let before = cluster.metric(0, "process_open_fds").await;
+    let (address, mut sockets) = (cluster.peer_url(0).replace("http://", ""), Vec::new());
+    for _ in 0..4 {
+        for _ in 0..100 {
+            sockets.push(TcpStream::connect(&address).await.expect("it listens"));
+        }
+        assert!(is_answered(&cluster, &cluster.tls_peer_url(0), "node0", ""));
+    }
+    assert!(cluster.metric(0, "process_open_fds").await < before + 100.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

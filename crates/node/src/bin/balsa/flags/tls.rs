@@ -104,6 +104,7 @@ impl PortFlags {
             allowed_common_names: list(values, self.allowed_cn),
             allowed_hostnames: list(values, self.allowed_hostname),
             checks_client_address: skips_address_check.transpose()? == Some(false),
+            is_symmetric: self.port == PEER.port,
             skips_server_verification: is_self_signed,
             min_version,
             max_version,
