@@ -7,6 +7,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use std::{thread, vec};
 
 use futures_core::Stream;
@@ -21,6 +22,11 @@ use super::error::Error;
 
 /// How many streams read older changes at a time. Other reads need threads too.
 pub(super) const HISTORY_READERS: usize = 4;
+
+/// If the watch thread finds at least this many new revisions at once, the store is busy.
+const BUSY_REVISIONS: i64 = 16;
+/// Then the thread pauses for this time, so that more events share one read and one message.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
@@ -178,12 +184,18 @@ pub(super) fn distribute_changes(
         let own = thread::current();
         let hub = reader.watch_hub();
         hub.set_wake(move || own.unpark());
+        let mut revision = reader.view().revision();
         while !stopping.is_cancelled() {
-            // The view must be gone before the thread parks, since it keeps old data on the disk.
-            let distributed = hub.distribute(&reader.view());
+            let view = reader.view();
+            let distributed = hub.distribute(&view);
+            let is_busy = view.revision() - revision >= BUSY_REVISIONS;
+            revision = view.revision();
+            // The view must be gone before the thread waits, since it keeps old data on the disk.
+            drop(view);
             match distributed {
                 // There are more changes.
                 Ok(true) => {}
+                Ok(false) if is_busy => thread::sleep(BUSY_PAUSE),
                 Ok(false) => thread::park(),
                 Err(error) => {
                     tracing::error!(%error, "watches have ended: the state cannot be read");

@@ -35,9 +35,8 @@ const SAME_PREFIX: usize = 5;
 /// The largest allowed factor between the p99 of writes with and without watches.
 const P99_FACTOR: f64 = 1.5;
 
-/// The largest part of the CPU time of a write that a watch of all keys may add. Usually it adds an
-/// eighth, since the store is searched for each new version.
-const ADDED_CPU: f64 = 0.2;
+/// The largest part of the CPU time of a write that a watch of all keys may add.
+const ADDED_CPU: f64 = 0.1;
 
 /// The watches of one stream and the revisions of their events.
 type Events = BTreeMap<usize, Vec<i64>>;
@@ -247,7 +246,7 @@ async fn stop_with_watches(limit: Duration) {
 /// One watch of all keys at the leader must add little to the CPU time that all members need for a
 /// put. The same is measured with etcd.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes 2 minutes, and needs an idle machine; run by `make proofs`"]
 async fn a_watch_of_all_keys_adds_little_cpu_time() {
     measure_added_cpu("etcd", &etcd_tools().join("etcd")).await;
     let added = measure_added_cpu("balsa", &balsa()).await;
@@ -256,7 +255,8 @@ async fn a_watch_of_all_keys_adds_little_cpu_time() {
 
 /// Returns the added part of the CPU time.
 async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
-    const ROUNDS: usize = 4;
+    // Many short rounds, so that snapshots and changes of the machine's speed hit both sides alike.
+    const ROUNDS: usize = 60;
     let mut cluster = TestCluster::start_on(program, 3, &[]).await;
     let leader = cluster.wait_leader().await;
     let plan = Plan {
@@ -265,7 +265,7 @@ async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
         client: Client::Go,
         clients: 200,
         clients_per_connection: 20,
-        limit: Limit::Time(Duration::from_secs(5)),
+        limit: Limit::Time(Duration::from_millis(400)),
         keys: 10_000,
         order: Order::Random,
         key_size: 8,
