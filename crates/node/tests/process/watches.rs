@@ -31,7 +31,7 @@ use super::random::Random;
 #[tokio::test]
 async fn watches_return_the_same_events_as_those_of_etcd() {
     let endpoint = format!("{}:2379", loopback());
-    for seed in 0..3 {
+    for seed in 0..8 {
         println!("seed {seed}");
         let by_etcd = RandomRequests::run(&etcd_tools().join("etcd"), &endpoint, seed).await;
         let by_balsa = RandomRequests::run(&balsa(), &endpoint, seed).await;
