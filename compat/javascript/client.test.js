@@ -67,6 +67,9 @@ test('leases', limit, async () => {
   while (await client.get('js-lease').exists()) await sleep(100);
 
   const revoked = client.lease(600);
+  // If a renewal is answered after `revoke` was called, the client leaves a timer for the whole TTL,
+  // and Node does not exit.
+  await once(revoked, 'keepaliveSucceeded');
   await revoked.put('js-lease').value('2');
   await revoked.revoke();
   assert.equal(await client.get('js-lease'), null);
