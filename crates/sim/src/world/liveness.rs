@@ -507,7 +507,7 @@ impl World {
     /// The most entries that a log may have. There are more if a member is not healed: it may have
     /// been catching up, and the log is kept for it.
     fn max_log_entries(&self) -> u64 {
-        self.setup.max_log_entries(self.healed.len() < self.nodes.len())
+        self.setup.max_log_entries(self.nodes.keys().any(|id| !self.healed.contains(id)))
     }
 
     /// The healed members whose logs are longer than their limits allow.
