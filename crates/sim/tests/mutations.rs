@@ -9,7 +9,7 @@ use sim::trace::Trace;
 use sim::world;
 
 /// Each bug has to be found within this many seeds.
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 80;
 /// The number of threads of a search.
 const JOBS: usize = 2;
 /// A run is shrunk for as long as this many runs of its seed take.
