@@ -67,6 +67,8 @@ struct Watch {
     request: WatchRequest,
     /// The client has all events before this revision, and continues here.
     next: i64,
+    /// The start revision in its request on the current connection.
+    requested: i64,
 }
 
 /// A connection of a client.
@@ -228,7 +230,7 @@ impl World {
         let (watch, client) = (self.watches.opened, &mut self.watches.clients[number]);
         let request = draw_request(&mut client.rng, keys, seen);
         let next = request.start_revision;
-        client.watches.insert(watch, Watch { request, next });
+        client.watches.insert(watch, Watch { request, next, requested: next });
         self.counts.add(Counter::WatchOpened);
         self.start_watch(number, watch);
     }
@@ -236,13 +238,14 @@ impl World {
     /// Starts a watch on the client's connection, where the client continues.
     fn start_watch(&mut self, number: usize, watch: u64) {
         let client = &mut self.watches.clients[number];
-        let (Some(connection), Some(Watch { request, next })) =
+        let (Some(connection), Some(Watch { request, next, requested })) =
             (&mut client.connection, client.watches.get_mut(&watch))
         else {
             return;
         };
         let process = self.nodes.get(&connection.node).and_then(|node| node.process.as_ref());
         let revision = process.map_or(0, |process| process.view().revision());
+        *requested = *next;
         let continued = WatchRequest { start_revision: *next, ..request.clone() };
         let watcher = connection.stream.add(0, continued).expect("the request is valid");
         connection.watchers.insert(watcher, watch);
@@ -505,13 +508,14 @@ impl World {
         let mut missing = Vec::new();
         for (number, Client { watches, connection, .. }) in self.watches.clients.iter().enumerate()
         {
-            for (watch, Watch { request, next }) in watches {
+            for (watch, Watch { request, next, .. }) in watches {
                 if let Some(change) = changes(model, request, *next..=latest).next() {
                     let revision = change.revision;
                     missing.push(format!("watch {watch} has not returned revision {revision}"));
                 }
             }
-            let starts_later = watches.values().any(|watch| watch.next > latest + 1);
+            // As in etcd, there is no notification before the requested revision exists.
+            let starts_later = watches.values().any(|watch| watch.requested > latest);
             let awaits_progress = connection.as_ref().is_some_and(|it| it.awaits_progress);
             if awaits_progress && !watches.is_empty() && !starts_later {
                 missing.push(format!("client {number} waits for a notification of the progress"));
