@@ -107,6 +107,9 @@ async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() 
         let name = "leaks::a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory";
         let mut command = Command::new(std::env::current_exe().expect("this runs"));
         let command = command.args(["--exact", name, "--nocapture"]).env(SINGLE_TEST, "1");
+        // By default, glibc keeps an unpredictable amount of freed memory. With this setting it
+        // returns each value to the system.
+        command.env("MALLOC_MMAP_THRESHOLD_", (VALUES.1 / 2).to_string());
         let ended = command.output().expect("it runs");
         let output = String::from_utf8_lossy(&ended.stdout);
         assert!(ended.status.success() && output.contains("1 passed"), "{output}");
