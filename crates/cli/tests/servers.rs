@@ -351,7 +351,8 @@ fn other_protocols_are_recognized() {
         assert!(get.stderr.starts_with("Error: context deadline exceeded\n"), "{}", get.stderr);
         let advice = format!("kvctl: no connection to {endpoint} ({words}");
         assert!(get.stderr.contains(&advice), "{words}: {}", get.stderr);
-        assert!(get.stderr.contains("--endpoints names others"), "{}", get.stderr);
+        let flag = if words.contains("TLS") { "see --cacert" } else { "--endpoints names others" };
+        assert!(get.stderr.contains(flag), "{}", get.stderr);
     }
 }
 
