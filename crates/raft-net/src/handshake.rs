@@ -214,8 +214,11 @@ mod tests {
 
         let older = Hello { protocol_version: 1, ..hello };
         let refused = two.check_hello(&older, None).unwrap_err();
-        assert_eq!(refused, HandshakeError::ProtocolVersion { expected: 2, found: 1 });
-        assert!(refused.to_string().contains("version 1, this node 2"));
+        assert_eq!(
+            refused,
+            HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 }
+        );
+        assert!(refused.to_string().contains(&format!("version 1, this node {PROTOCOL_VERSION}")));
 
         let other = Identity { cluster: 8, ..two };
         let refused = other.check_hello(&hello, None).unwrap_err();
@@ -238,7 +241,7 @@ mod tests {
         let older = Welcome { protocol_version: 1, ..two.welcome() };
         assert_eq!(
             one.check_welcome(&older, NodeId(2), None),
-            Err(HandshakeError::ProtocolVersion { expected: 2, found: 1 })
+            Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 })
         );
         let other = Identity { cluster: 8, ..two };
         assert_eq!(
