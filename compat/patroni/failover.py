@@ -108,6 +108,8 @@ class Database:
 def wait_until(what, condition):
     began = time.monotonic()
     while True:
+        # Patroni waits until a database that it has stopped is gone. This script is its parent.
+        os.waitpid(-1, os.WNOHANG)
         try:
             if condition():
                 print(f"{what}, after {time.monotonic() - began:.0f} s", flush=True)
