@@ -24,7 +24,7 @@ use super::error::Error;
 pub(super) const HISTORY_READERS: usize = 4;
 
 /// If the watch thread finds at least this many new revisions at once, the store is busy.
-const BUSY_REVISIONS: i64 = 16;
+const BUSY_REVISIONS: i64 = 8;
 /// Then the thread pauses for this time, so that more events share one read and one message.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
