@@ -20,8 +20,8 @@
 //! append delays a heartbeat. The snapshot lane is opened when it is first needed. Frames are
 //! pipelined: none waits for an answer.
 //!
-//! When the peer's addresses or this node's TLS files change, a lane gets a new connection, and no
-//! frame is lost.
+//! When the peer's addresses or this node's TLS files change, a lane gets a new connection. No
+//! frame is lost if the peer reads those in flight within [`Options::drain_timeout`].
 //!
 //! When a lane breaks, it is opened again immediately, then with pauses that double. Frames in its
 //! queue are dropped, and the node is informed. The core then sends again what is still needed. How
