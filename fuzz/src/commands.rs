@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use kv_statemachine::{
     CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
@@ -34,9 +35,10 @@ pub fn commands(bytes: &[u8]) {
         let decoded =
             memory::bounded(entry.payload.len(), MEMORY_PER_BYTE, || codec::decode(&entry));
         let Ok(decoded) = decoded else { continue };
-        if let Ok(operation) = decoded {
-            let again = Entry { payload: codec::encode(&operation), ..entry.clone() };
-            assert_eq!(codec::decode(&again).expect("its operation is known"), Ok(operation));
+        if let Ok((caller, operation)) = decoded {
+            let again = Entry { payload: codec::encode_as(&caller, &operation), ..entry.clone() };
+            let decoded = codec::decode(&again).expect("its operation is known");
+            assert_eq!(decoded, Ok((caller, operation)));
         }
         let replies = replicas.each_mut().map(|replica| apply(replica, &entry));
         assert_eq!(replies[0], replies[1], "replicas are equal");
@@ -78,12 +80,13 @@ fn payload(input: &mut Input<'_>) -> Bytes {
             let event = LeaseTimeEvent::Ticked { ticks: number().cast_unsigned() };
             Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event })
         }
+        6 => Operation::Auth(AuthChange::SetEnabled(true)),
         _ => {
             let length = input.below(1024);
             return Bytes::copy_from_slice(input.take(length));
         }
     };
-    codec::encode(&operation)
+    codec::encode_as(&Caller::User { name: "u".into(), auth_revision: None }, &operation)
 }
 
 /// Installs a snapshot with arbitrary bytes or a damaged state. The state machine must refuse it,
@@ -145,7 +148,7 @@ fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
     file
 }
 
-/// A replica with a lease and two keys. One of the keys was written twice.
+/// A replica with two users, a lease and two keys. One of the keys was written twice.
 fn replica() -> KvStateMachine {
     let disk = MemoryDisk::new();
     let store = MemoryState::open(&disk, &KvStateMachine::SPACES).expect("it opens");
@@ -156,6 +159,19 @@ fn replica() -> KvStateMachine {
     for (key, value, lease) in [("a", "1", 0), ("b", "2", 1), ("a", "3", 1)] {
         let put = PutRequest { lease, ..PutRequest::of(key, value) };
         let entry = next_entry(&machine, codec::encode(&Operation::Put(put)));
+        apply(&mut machine, &entry).expect("the command is valid");
+    }
+    let permission = Permission { access: Access::ReadWrite, range: KeyRange::prefix("a") };
+    let user = |name: &str| {
+        [
+            AuthChange::AddUser { user: name.into(), password_hash: Some("hash".into()) },
+            AuthChange::AddRole { role: name.into() },
+            AuthChange::GrantRole { user: name.into(), role: name.into() },
+            AuthChange::GrantPermission { role: name.into(), permission: permission.clone() },
+        ]
+    };
+    for change in [ROOT, "u"].into_iter().flat_map(user) {
+        let entry = next_entry(&machine, codec::encode(&Operation::Auth(change)));
         apply(&mut machine, &entry).expect("the command is valid");
     }
     machine

@@ -10,6 +10,7 @@
 //! | [`commands::commands`] | commands in the log |
 //! | [`commands::snapshot_installations`], run as `installations` | the state in a snapshot |
 //! | [`requests::requests`] | a client's request |
+//! | [`tokens::tokens`] | a JSON Web Token, its claims, and its keys |
 //!
 //! The tests of the crates run the same functions with the stable toolchain.
 
@@ -21,3 +22,4 @@ pub mod memory;
 pub mod requests;
 pub mod snapshots;
 pub mod sound;
+pub mod tokens;

@@ -1,5 +1,6 @@
 //! Fuzz target for the requests of clients.
 
+use kv_statemachine::auth::Caller;
 use kv_statemachine::{
     KvError, Operation, TxnRequest, check_delete_range, check_put, check_txn,
     codec::{self, requests},
@@ -29,7 +30,10 @@ pub fn requests(bytes: &[u8]) {
         payload: codec::encode(&operation),
         request: None,
     };
-    assert_eq!(codec::decode(&entry).expect("its operation is known"), Ok(operation));
+    assert_eq!(
+        codec::decode(&entry).expect("its operation is known"),
+        Ok((Caller::Anonymous, operation))
+    );
 }
 
 /// The operation of a request, or the error that refuses it. `None` if the bytes are not a request,

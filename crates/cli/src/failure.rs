@@ -135,7 +135,10 @@ impl From<Status> for Failure {
             Code::Unavailable => Retry::Reads,
             _ => Retry::Never,
         };
-        let failure = Failure::from_response(&status);
+        let mut failure = Failure::from_response(&status);
+        if status.message() == "etcdserver: user name is empty" {
+            failure = failure.with_hint("if authentication is enabled, give --user");
+        }
         Failure { retry, ..failure }
     }
 }

@@ -54,6 +54,8 @@ pub struct Settings {
     pub tls: Option<Tls>,
     /// Name and password.
     pub user: Option<(String, String)>,
+    /// A token that is used instead of a login.
+    pub token: Option<String>,
     /// How responses are printed.
     pub output: Output,
     /// Whether all members are queried (`endpoint --cluster`).
@@ -112,6 +114,7 @@ impl Settings {
             from.get_setting("max-recv-bytes", &globals.max_recv_bytes, parse_flag_int)?;
         let user = from.get_setting("user", &globals.user, parse_text)?;
         let password = from.get_setting("password", &globals.password, parse_text)?;
+        let token = from.get_setting("auth-jwt-token", &globals.auth_jwt_token, parse_text)?;
         let insecure_transport =
             from.get_setting("insecure-transport", &globals.insecure_transport, parse_bool)?;
         let cluster = match cluster {
@@ -149,6 +152,7 @@ impl Settings {
             max_recv_bytes: limit_bytes(max_recv_bytes, DEFAULT_RESPONSE_BYTES),
             tls: tls.load()?,
             user: credentials(user.unwrap_or_default(), password.unwrap_or_default())?,
+            token: token.filter(|token| !token.is_empty()),
             output: Output {
                 format: Format::parse(format.as_deref().unwrap_or("simple"))?,
                 hex: hex.unwrap_or(false),
@@ -221,13 +225,10 @@ impl TlsFlags {
     }
 }
 
-/// The failure for a request for tokens or discovery, which are not supported.
+/// The failure for a request for discovery, which is not supported.
 fn unsupported(what: &str) -> Failure {
-    Failure::new(
-        Exit::BadArguments,
-        format!("{what} is not supported: kvctl has no tokens and no discovery yet"),
-    )
-    .with_hint("use --endpoints, and --user for authentication")
+    Failure::new(Exit::BadArguments, format!("{what} is not supported: kvctl has no discovery yet"))
+        .with_hint("use --endpoints")
 }
 
 /// Splits lists of endpoints at their commas.
@@ -251,7 +252,7 @@ fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
 /// The name and the password of a user, from the flags for both. `None` if there is no name.
 ///
 /// # Errors
-/// There is a name, but no password.
+/// There is a name without a password, and asking for it has failed.
 pub fn credentials(user: String, password: String) -> Result<Option<(String, String)>, Failure> {
     if user.is_empty() {
         return Ok(None);
@@ -261,8 +262,10 @@ pub fn credentials(user: String, password: String) -> Result<Option<(String, Str
     }
     match user.split_once(':') {
         Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
-        None => Err(Failure::new(Exit::BadArguments, format!("no password for the user {user}"))
-            .with_hint("give --user name:password, or --password, or KVCTL_PASSWORD")),
+        None => {
+            let password = terminal::ask_password(&format!("Login of {user}. Password: "))?;
+            Ok(Some((user, password)))
+        }
     }
 }
 
@@ -339,27 +342,23 @@ impl Sources {
         self.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    /// Refuses flags, variables and lines of the file that request tokens or discovery. They
-    /// must not be ignored.
+    /// Refuses flags, variables and lines of the file that request discovery.
     ///
     /// # Errors
     /// One of them requests this.
     pub fn refuse_unsupported(&self, flags: &UnsupportedFlags) -> Result<(), Failure> {
-        let known =
-            [("auth-jwt-token", &flags.auth_jwt_token), ("discovery-srv", &flags.discovery_srv)];
-        for (name, flag) in known {
-            if flag.is_some() {
-                return Err(unsupported(&format!("--{name}")));
+        let (name, flag) = ("discovery-srv", &flags.discovery_srv);
+        if flag.is_some() {
+            return Err(unsupported(&format!("--{name}")));
+        }
+        for prefix in PREFIXES {
+            let variable = variable(prefix, name);
+            if self.get(&variable).is_some_and(|value| !value.is_empty()) {
+                return Err(unsupported(&variable));
             }
-            for prefix in PREFIXES {
-                let variable = variable(prefix, name);
-                if self.get(&variable).is_some_and(|value| !value.is_empty()) {
-                    return Err(unsupported(&variable));
-                }
-            }
-            if self.file.get(name).is_some_and(|value| !value.is_empty()) {
-                return Err(self.file.malformed(name, "tokens and discovery are not built yet"));
-            }
+        }
+        if self.file.get(name).is_some_and(|value| !value.is_empty()) {
+            return Err(self.file.malformed(name, "discovery is not built yet"));
         }
         Ok(())
     }
@@ -653,13 +652,10 @@ mod tests {
         let failure = resolve(&Globals::default(), &[("ETCDCTL_DISCOVERY_SRV", "a")])
             .expect_err("no discovery");
         assert_eq!(failure.exit, Exit::BadArguments);
-        let unsupported = UnsupportedFlags {
-            auth_jwt_token: Some("a".to_owned()),
-            ..UnsupportedFlags::default()
-        };
+        let unsupported = UnsupportedFlags { discovery_srv: Some("a".to_owned()) };
         let failure =
-            resolve(&Globals { unsupported, ..Globals::default() }, &[]).expect_err("no tokens");
-        assert!(failure.message().starts_with("--auth-jwt-token is not supported"));
+            resolve(&Globals { unsupported, ..Globals::default() }, &[]).expect_err("no discovery");
+        assert!(failure.message().starts_with("--discovery-srv is not supported"));
     }
 
     #[test]
@@ -668,7 +664,6 @@ mod tests {
         assert_eq!(credentials("root:a:b".into(), String::new()), Ok(pair("root", "a:b")));
         assert_eq!(credentials("root".into(), "x".into()), Ok(pair("root", "x")));
         assert_eq!(credentials(String::new(), "x".into()), Ok(None));
-        assert!(credentials("root".into(), String::new()).is_err());
     }
 
     fn parse(text: &str) -> Result<ConfigFile, Failure> {

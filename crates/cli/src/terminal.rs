@@ -1,4 +1,4 @@
-//! Writes to standard output and standard error.
+//! Writes to standard output and standard error, and asks for passwords.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
@@ -32,6 +32,35 @@ pub fn print_error(line: impl Display) {
 /// Writes advice or a warning to standard error, with the program's name before it.
 pub fn print_note(line: impl Display) {
     print_error(format_args!("kvctl: {line}"));
+}
+
+/// Asks for a password, which a terminal does not show. Without a terminal, it is the next line of
+/// standard input. As in etcdctl, the prompt goes to standard output.
+///
+/// # Errors
+/// It cannot be read.
+pub fn ask_password(prompt: &str) -> Result<String, Failure> {
+    print(prompt.as_bytes())?;
+    if std::io::stdin().is_terminal() {
+        return rpassword::read_password().map_err(password_failure);
+    }
+    let password = read_password_line();
+    print(b"\n")?;
+    password
+}
+
+/// Reads a line with a password from standard input.
+///
+/// # Errors
+/// There is none.
+pub fn read_password_line() -> Result<String, Failure> {
+    let line = std::io::stdin().lines().next();
+    line.ok_or_else(|| password_failure("EOF"))?.map_err(password_failure)
+}
+
+fn password_failure(why: impl Display) -> Failure {
+    Failure::new(Exit::BadArguments, format!("failed to ask password: {why}"))
+        .with_hint("it can also be given as name:password")
 }
 
 /// The interval at which a progress bar is drawn.

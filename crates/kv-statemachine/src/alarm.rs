@@ -124,6 +124,8 @@ impl Alarms {
             | Operation::LeaseTime(LeaseTimeRequest {
                 event: LeaseTimeEvent::Ticked { .. }, ..
             }) => Ok(()),
+            // An operator must log in to clear the alarm.
+            Operation::Auth(_) | Operation::Login { .. } => Ok(()),
             _ if self.is_raised(AlarmKind::CORRUPT) => Err(KvError::Corrupt),
             _ if self.is_raised(AlarmKind::NO_SPACE) && cost_bytes(operation) > 0 => {
                 Err(KvError::NoSpace)
@@ -178,7 +180,9 @@ pub fn cost_bytes(operation: &Operation) -> u64 {
         | Operation::Alarm(_)
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
-        | Operation::LeaseTime(_) => 0,
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_)
+        | Operation::Login { .. } => 0,
     }
 }
 

@@ -2,6 +2,8 @@
 
 use raft_storage::StorageError;
 
+use crate::auth::AuthError;
+
 /// Why a request is refused. Every node refuses it in the same way. The messages are exactly
 /// etcd's, because clients compare them. Each description ends with the gRPC status of the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
@@ -73,6 +75,9 @@ pub enum KvError {
     /// A write while a member's data are damaged. Data loss.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
+    /// The caller may not do this, or a change of users is invalid. The status depends on the reason.
+    #[error(transparent)]
+    Auth(#[from] AuthError),
     /// A command that cannot be decoded. Invalid argument.
     #[error("the command in the log cannot be decoded: the node that proposed it has a bug")]
     BadCommand,
@@ -105,6 +110,12 @@ pub(crate) enum Failed {
 impl From<KvError> for Failed {
     fn from(error: KvError) -> Failed {
         Failed::Request(error)
+    }
+}
+
+impl From<AuthError> for Failed {
+    fn from(error: AuthError) -> Failed {
+        Failed::Request(error.into())
     }
 }
 

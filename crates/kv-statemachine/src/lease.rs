@@ -188,13 +188,36 @@ pub(crate) fn keys(
     view: &dyn StateView,
     id: i64,
 ) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
-    let prefix = row_key(KEY, id.cast_unsigned(), &[]);
-    let end = match id.cast_unsigned().checked_add(1) {
-        Some(next) => row_key(KEY, next, &[]),
-        None => Bytes::from_static(b"l"),
+    keys_between(view, id, &[], None)
+}
+
+/// The keys of a lease from `start` up to, not including, `end`.
+pub(crate) fn keys_between<'a>(
+    view: &'a dyn StateView,
+    id: i64,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> impl Iterator<Item = Result<Bytes, StorageError>> + use<'a> {
+    let id = id.cast_unsigned();
+    let end = match (end, id.checked_add(1)) {
+        (Some(end), _) => row_key(KEY, id, end),
+        (None, Some(next)) => row_key(KEY, next, &[]),
+        (None, None) => Bytes::from_static(b"l"),
     };
-    let rows = view.scan(LEASES, &prefix, Some(&end), Order::Ascending);
-    rows.map(move |row| Ok(row?.0.slice(prefix.len()..)))
+    view.scan(LEASES, &row_key(KEY, id, start), Some(&end), Order::Ascending).map(key_in_row)
+}
+
+/// The keys of all leases.
+pub(crate) fn keys_of_all(
+    view: &dyn StateView,
+) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
+    view.scan(LEASES, KEY, Some(b"l"), Order::Ascending).map(key_in_row)
+}
+
+fn key_in_row(row: Result<(Bytes, Bytes), StorageError>) -> Result<Bytes, StorageError> {
+    let (row, _) = row?;
+    let key = row.get(KEY.len() + size_of::<u64>()..).ok_or_else(|| corrupt("leases", &row))?;
+    Ok(row.slice_ref(key))
 }
 
 /// Grants a lease. `at` is the index of the entry.

@@ -26,6 +26,8 @@
 //! **Leases** are part of the state, with their keys. The leader measures their time, and proposes
 //! to delete those that have expired.
 //!
+//! **[Users and roles](auth)** are part of the state. Each command is checked against them.
+//!
 //! A [`PrefixCounter`] shows operators which prefixes of keys take the most space or get the most
 //! writes.
 //!
@@ -35,6 +37,7 @@
 //! says where the source is etcd's behaviour rather than its documentation.
 
 mod alarm;
+pub mod auth;
 pub mod background;
 mod check;
 pub mod codec;

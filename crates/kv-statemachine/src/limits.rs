@@ -16,6 +16,8 @@
 //! | put with a lease | the end of the lease deletes all its keys | [`MAX_LEASE_BYTES`] of them |
 //! | compaction | history is removed in pieces, between other commands | [`MAX_REMOVED_BYTES`] a piece |
 //! | alarm | all alarms are in memory, and copied when one changes | [`MAX_ALARMS`] |
+//! | request about a lease, by a user | the keys of the lease are checked | one lookup for each permission of the user |
+//! | change of users or roles | the rows of the role or of its users are replaced | none: only `root` may do it |
 //! | member's attributes, change of members | one row is replaced | its own size |
 //!
 //! A command touches the same keys on all replicas. If they are too many, all replicas refuse it,

@@ -10,6 +10,7 @@ use raft_storage::{
 };
 
 use crate::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
+use crate::auth::{self, AuthError, AuthEvent, AuthState, Caller};
 use crate::check::{check_delete_range, check_put, check_txn};
 use crate::codec;
 use crate::counts::Counts;
@@ -140,8 +141,8 @@ impl KvStateMachine {
         let (batch, recent) = writer.overlay.finish();
         self.store.commit(batch)?;
         self.recent = recent;
-        let (counts, alarms, leases) = (writer.counts, writer.alarms, writer.leases);
-        self.current = KvView { view: self.store.view(), counts, applied, alarms, leases };
+        let Writer { counts, alarms, leases, auth, .. } = writer;
+        self.current = KvView { view: self.store.view(), counts, applied, alarms, leases, auth };
         self.reader.publish(self.current.clone());
         Ok(())
     }
@@ -159,10 +160,11 @@ impl KvStateMachine {
         &self,
         writer: &mut Writer,
         applied: &mut Applied,
+        caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Reply, StorageError> {
-        let outcome = match self.perform(writer, applied, operation, reads) {
+        let outcome = match self.perform(writer, applied, caller, operation, reads) {
             Ok(response) => Ok(response),
             Err(Failed::Request(error)) => Err(error),
             Err(Failed::Storage(error)) => return Err(error),
@@ -175,10 +177,14 @@ impl KvStateMachine {
         &self,
         writer: &mut Writer,
         applied: &mut Applied,
+        caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Response, Failed> {
         // The proposer has checked the request already, but the state must not depend on that.
+        if writer.auth.restricts(caller) {
+            writer.auth.authorize(&writer.overlay, caller, &auth::needs(&operation))?;
+        }
         writer.alarms.permit(&operation)?;
         let at = self.applied.position;
         match operation {
@@ -224,6 +230,16 @@ impl KvStateMachine {
                 lease::renew(writer, lease, granted_at, at.index)
             }
             Operation::LeaseTime(request) => Ok(lease::pass_time(writer, &request, at.term)?),
+            Operation::Auth(change) => {
+                writer.auth.change(&mut writer.overlay, change)?;
+                Ok(Response::Auth)
+            }
+            Operation::Login { token_hash } => {
+                auth::refuse_if(!writer.auth.status().is_enabled, AuthError::NotEnabled)?;
+                let (index, token_hash) = (at.index, &token_hash[..]);
+                self.reader.report(AuthEvent::Login { index, caller, token_hash });
+                Ok(Response::Login(index))
+            }
         }
     }
 
@@ -290,14 +306,19 @@ impl StateMachine for KvStateMachine {
             advance(&mut self.applied, entry);
             let reply = match entry.kind {
                 EntryKind::COMMAND => match codec::decode(entry)? {
-                    Ok(operation) => {
+                    Ok((caller, operation)) => {
+                        #[cfg(feature = "planted-bugs")]
+                        let caller = match self.planted {
+                            Some(bug) => bug.misread_caller(caller, &operation, &writer),
+                            None => caller,
+                        };
                         #[cfg(feature = "planted-bugs")]
                         let operation = match self.planted {
                             Some(bug) => bug.misread(operation, entries.len(), entry, &writer),
                             None => operation,
                         };
                         let reads = ResponseReads::new(is_awaited(entry));
-                        Some(self.execute(&mut writer, &mut applied, operation, reads)?)
+                        Some(self.execute(&mut writer, &mut applied, &caller, operation, reads)?)
                     }
                     Err(error) => Some(Reply { outcome: Err(error) }),
                 },
@@ -465,5 +486,6 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
     let counts = Counts::build(view.as_ref())?;
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
-    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases }))
+    let auth = AuthState::load(view.as_ref())?;
+    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth }))
 }

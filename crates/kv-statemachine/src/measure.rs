@@ -46,7 +46,9 @@ pub(crate) fn may_cost_much(
         | Operation::GrantLease(_)
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
-        | Operation::LeaseTime(_) => false,
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_)
+        | Operation::Login { .. } => false,
     }
 }
 
@@ -83,7 +85,9 @@ pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<Wri
         | Operation::GrantLease(_)
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
-        | Operation::LeaseTime(_) => return Ok(WriteCost::default()),
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_)
+        | Operation::Login { .. } => return Ok(WriteCost::default()),
     };
     let is_response_large = match check_cost(before, &txn) {
         Err(Failed::Request(KvError::TooLarge))

@@ -2,12 +2,13 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `format` | u32: 3 |
+//! | `format` | u32: 3, or 4 after the first change of users or roles |
 //! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
 //! | `leases` | number of leases u64, granted so far u64, ticks of the leases' replicated clock u64, index of the last entry that granted or renewed a lease u64 |
 //! | `alarm/` kind u32, member u64 | who raised it u8: 1 the member, 2 an operator |
+//! | `auth/` … | users and roles; see [`auth`] |
 //!
 //! All numbers are big-endian. Revisions are stored as two's complement, since the compact revision
 //! is -1 before the first compaction. `applied` is part of every batch, so that position and data
@@ -18,6 +19,7 @@ use raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 
 use crate::alarm::{Alarm, AlarmKind, AlarmSource, Alarms};
+use crate::auth;
 use crate::lease::LeaseTotals;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
@@ -25,6 +27,8 @@ use crate::request::MemberAttributes;
 
 /// The version of the layout of all spaces.
 const FORMAT: u32 = 3;
+/// The same with users and roles. A version without them refuses it; it would let everybody in.
+const FORMAT_WITH_AUTH: u32 = 4;
 
 const FORMAT_KEY: &[u8] = b"format";
 const APPLIED_KEY: &[u8] = b"applied";
@@ -129,15 +133,21 @@ pub(crate) fn initialize(overlay: &mut Overlay, bootstrap: &SnapshotMeta) {
     Applied::new(bootstrap.position).write(overlay);
 }
 
+/// Marks the store as one with users or roles.
+pub(crate) fn write_format_with_auth(overlay: &mut Overlay) {
+    let format = Bytes::copy_from_slice(&FORMAT_WITH_AUTH.to_be_bytes());
+    overlay.put(META, Bytes::from_static(FORMAT_KEY), format);
+}
+
 /// Checks that the store was written in a format that this version reads.
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
     let found = view.get(META, FORMAT_KEY)?.ok_or_else(|| corrupt("meta", FORMAT_KEY))?;
     let found = found.as_ref().try_get_u32().map_err(|_| corrupt("meta", FORMAT_KEY))?;
-    if found != FORMAT {
+    if found != FORMAT && found != FORMAT_WITH_AUTH {
         return Err(StorageError::Refused {
             folder: "the key-value state".to_owned(),
             why: format!(
-                "it has format {found}, this version reads format {FORMAT}: run the version that wrote it"
+                "it has format {found}, this version reads format {FORMAT} or {FORMAT_WITH_AUTH}: run the version that wrote it"
             ),
         });
     }
@@ -155,14 +165,14 @@ pub(crate) fn read_applied(view: &dyn StateView) -> Result<(SnapshotMeta, Applie
     Ok((SnapshotMeta { position: applied.position, membership }, applied))
 }
 
-/// The rows that only commands write: alarms, members' attributes and totals of leases.
+/// The rows that only commands write: alarms, users, roles, members' attributes and totals of leases.
 pub(crate) fn replicated_rows(
     view: &dyn StateView,
 ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> {
     let alarms = view.scan(META, ALARM_PREFIX, Some(ALARM_END), Order::Ascending);
     let leases = view.get(META, LEASES_KEY).transpose();
     let leases = leases.map(|row| row.map(|row| (Bytes::from_static(LEASES_KEY), row)));
-    alarms.chain(leases).chain(member_rows(view))
+    alarms.chain(auth::rows(view)).chain(leases).chain(member_rows(view))
 }
 
 /// The totals of leases.

@@ -7,8 +7,9 @@ use raft_core::Entry;
 
 #[cfg(feature = "planted-bugs")]
 use crate::{
+    auth::{Caller, needs_of_txn},
     lease,
-    request::{LeaseTimeEvent, LeaseTimeRequest, Operation, TxnRequest},
+    request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest},
     txn::Writer,
 };
 
@@ -58,6 +59,12 @@ pub enum Bug {
     /// A watcher that has read more of the history than the others have got is notified of their
     /// progress, and continues there when it connects again.
     ProgressGoesBack,
+    /// Permissions are checked only before a command is proposed.
+    ChecksOnlyBeforeProposing,
+    /// When a transaction is applied, the permissions for its nested transactions are not checked.
+    ChecksOnlyOuterTxn,
+    /// A command is applied although its user has got a new password since the login.
+    AcceptsOldAuthRevision,
 }
 
 #[cfg(feature = "planted-bugs")]
@@ -73,6 +80,9 @@ impl Bug {
         Bug::RemovesUnreadHistory,
         Bug::ProgressBeforeEvents,
         Bug::ProgressGoesBack,
+        Bug::ChecksOnlyBeforeProposing,
+        Bug::ChecksOnlyOuterTxn,
+        Bug::AcceptsOldAuthRevision,
     ];
 
     /// Its name on a command line.
@@ -87,6 +97,9 @@ impl Bug {
             Bug::RemovesUnreadHistory => "removes-unread-history",
             Bug::ProgressBeforeEvents => "progress-before-events",
             Bug::ProgressGoesBack => "progress-goes-back",
+            Bug::ChecksOnlyBeforeProposing => "checks-only-before-proposing",
+            Bug::ChecksOnlyOuterTxn => "checks-only-outer-txn",
+            Bug::AcceptsOldAuthRevision => "accepts-old-auth-revision",
         }
     }
 
@@ -102,6 +115,34 @@ impl Bug {
             Bug::RemovesUnreadHistory => 53,
             Bug::ProgressBeforeEvents => 54,
             Bug::ProgressGoesBack => 55,
+            Bug::ChecksOnlyBeforeProposing => 56,
+            Bug::ChecksOnlyOuterTxn => 57,
+            Bug::AcceptsOldAuthRevision => 58,
+        }
+    }
+
+    /// The caller whose permissions this replica checks instead of the one in an entry.
+    pub(crate) fn misread_caller(
+        self,
+        caller: Caller,
+        operation: &Operation,
+        writer: &Writer,
+    ) -> Caller {
+        match (self, caller, operation) {
+            (Bug::ChecksOnlyBeforeProposing, ..) => Caller::Node,
+            (Bug::ChecksOnlyOuterTxn, caller, Operation::Txn(txn)) => {
+                let mut outer = txn.clone();
+                for steps in [&mut outer.success, &mut outer.failure] {
+                    steps.retain(|step| !matches!(step, RequestOp::Txn(_)));
+                }
+                let checked =
+                    writer.auth.authorize(&writer.overlay, &caller, &needs_of_txn(&outer));
+                checked.map_or(caller, |()| Caller::Node)
+            }
+            (Bug::AcceptsOldAuthRevision, Caller::User { name, .. }, _) => {
+                Caller::User { name, auth_revision: None }
+            }
+            (_, caller, _) => caller,
         }
     }
 

@@ -1,9 +1,12 @@
 //! Commands and requests. Fields have the meaning of etcd's fields of the same name.
 
+use std::fmt;
+
 use bytes::Bytes;
 use raft_core::{Index, NodeId, Term};
 
 use crate::alarm::AlarmRequest;
+use crate::auth::AuthChange;
 
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -42,6 +45,13 @@ pub enum Operation {
     },
     /// The leader measured that time has passed. No request of a client becomes this operation.
     LeaseTime(LeaseTimeRequest),
+    /// Change users, roles or permissions. Does not raise the revision.
+    Auth(AuthChange),
+    /// Tell all members about a new token of the caller. Does not change the state.
+    Login {
+        /// The hash of the token.
+        token_hash: Bytes,
+    },
 }
 
 /// The attributes of a member that clients can see.
@@ -119,6 +129,14 @@ impl KeyRange {
     /// The first key after the range, or `None` if the range has no end. Not for a single key.
     pub(crate) fn end(&self) -> Option<&[u8]> {
         (self.range_end.as_ref() != b"\0").then_some(self.range_end.as_ref())
+    }
+}
+
+/// `key` or `[key, range_end)`. Bytes that are not printable ASCII are escaped.
+impl fmt::Display for KeyRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (key, end) = (self.key.escape_ascii(), self.range_end.escape_ascii());
+        if self.is_single() { write!(f, "{key}") } else { write!(f, "[{key}, {end})") }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use raft_core::Index;
 
 use crate::alarm::Alarm;
 use crate::error::KvError;
@@ -49,6 +50,10 @@ pub enum Response {
         /// Whether it changed anything.
         has_effect: bool,
     },
+    /// To a change of users, roles or permissions.
+    Auth,
+    /// To a login: the index of its entry.
+    Login(Index),
 }
 
 impl Response {
@@ -65,7 +70,9 @@ impl Response {
             Response::MemberAttributes
             | Response::Alarm(_)
             | Response::RenewLease
-            | Response::LeaseTime { .. } => None,
+            | Response::LeaseTime { .. }
+            | Response::Auth
+            | Response::Login(_) => None,
         }
     }
 }

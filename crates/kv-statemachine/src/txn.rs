@@ -16,6 +16,7 @@ use bytes::Bytes;
 use raft_storage::StorageError;
 
 use crate::alarm::Alarms;
+use crate::auth::AuthState;
 use crate::counts::Counts;
 use crate::error::{Failed, KvError, ReadError};
 use crate::lease::{self, LeaseGrowth, LeaseTotals};
@@ -455,6 +456,8 @@ pub(crate) struct Writer {
     pub alarms: Alarms,
     /// Totals of all leases.
     pub leases: LeaseTotals,
+    /// Users and roles.
+    pub auth: AuthState,
     /// The number of changes of the current command. They belong to the next revision.
     changes: u32,
 }
@@ -469,6 +472,7 @@ impl Writer {
             compact_revision: before.compact_revision(),
             alarms: before.alarms.clone(),
             leases: before.leases,
+            auth: before.auth.clone(),
             changes: 0,
         }
     }

@@ -1,12 +1,13 @@
 //! Reads the store from any thread.
 
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
 use raft_storage::{StateView, StorageError};
 
 use crate::alarm::Alarms;
+use crate::auth::{AuthEvent, AuthState, AuthStatus, Caller, Need};
 use crate::counts::Counts;
 use crate::error::ReadError;
 use crate::lease::{self, Lease, LeaseTotals};
@@ -32,14 +33,21 @@ pub struct KvReader(Arc<Shared>);
 struct Shared {
     latest: RwLock<KvView>,
     watch_hub: WatchHub,
+    auth_observer: OnceLock<AuthObserver>,
 }
+
+type AuthObserver = Box<dyn Fn(AuthEvent<'_>) + Send + Sync>;
 
 impl KvReader {
     pub(crate) fn new(first: KvView) -> KvReader {
-        KvReader(Arc::new(Shared { latest: RwLock::new(first), watch_hub: WatchHub::new() }))
+        KvReader(Arc::new(Shared {
+            latest: RwLock::new(first),
+            watch_hub: WatchHub::new(),
+            auth_observer: OnceLock::new(),
+        }))
     }
 
-    /// The state after the latest apply. This is cheap: it copies three pointers.
+    /// The state after the latest apply. This is cheap: it copies a few pointers.
     pub fn view(&self) -> KvView {
         self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
@@ -48,6 +56,24 @@ impl KvReader {
     /// a caller that drops a view may have to free the data of an old state.
     pub fn alarms(&self) -> Alarms {
         self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).alarms.clone()
+    }
+
+    /// The status of authentication after the latest apply. As cheap as [`KvReader::alarms`].
+    pub fn auth_status(&self) -> AuthStatus {
+        self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).auth.status()
+    }
+
+    /// Sets the function that is told about logins and changes of users. The thread that applies
+    /// entries calls it, so it must return quickly. Only the first call has an effect.
+    pub fn observe_auth(&self, observer: impl Fn(AuthEvent<'_>) + Send + Sync + 'static) {
+        // An error means that a function is set already.
+        let _ = self.0.auth_observer.set(Box::new(observer));
+    }
+
+    pub(crate) fn report(&self, event: AuthEvent<'_>) {
+        if let Some(observer) = self.0.auth_observer.get() {
+            observer(event);
+        }
     }
 
     /// Whether a write may cost much more than its own size, so that it must be
@@ -67,8 +93,12 @@ impl KvReader {
 
     pub(crate) fn publish(&self, view: KvView) {
         let revision = view.revision();
+        let has_auth_changed = view.auth.status() != self.auth_status();
         *self.0.latest.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = view;
         self.0.watch_hub.committed(revision);
+        if has_auth_changed {
+            self.report(AuthEvent::Changed);
+        }
     }
 }
 
@@ -82,6 +112,7 @@ pub struct KvView {
     pub(crate) applied: Applied,
     pub(crate) alarms: Alarms,
     pub(crate) leases: LeaseTotals,
+    pub(crate) auth: AuthState,
 }
 
 impl KvView {
@@ -119,6 +150,21 @@ impl KvView {
         &self.alarms
     }
 
+    /// The users and roles. This is cheap.
+    pub fn auth(&self) -> &AuthState {
+        &self.auth
+    }
+
+    /// Checks that a caller has all that a request needs. The other methods do not check that: a
+    /// read must be checked by this one, on the view that it reads.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::Auth`](crate::KvError::Auth), or if the disk fails.
+    pub fn authorize(&self, caller: &Caller, needs: &[Need]) -> Result<(), ReadError> {
+        Ok(self.auth.authorize(self.view.as_ref(), caller, needs)?)
+    }
+
     /// The number of keys. This is cheap.
     pub fn key_count(&self) -> u64 {
         self.counts.total()
@@ -145,7 +191,9 @@ impl KvView {
             | Operation::Alarm(_)
             | Operation::GrantLease(_)
             | Operation::RenewLease { .. }
-            | Operation::LeaseTime(_) => 0,
+            | Operation::LeaseTime(_)
+            | Operation::Auth(_)
+            | Operation::Login { .. } => 0,
         }
     }
 
@@ -272,8 +320,8 @@ impl KvView {
     }
 
     /// A hash of the logical state: revision, compact revision, all versions and deletions that are
-    /// not compacted, leases, members' attributes, and alarms. It is equal on all replicas at the
-    /// same applied index. Reads everything once, in order.
+    /// not compacted, leases, users, roles, members' attributes, and alarms. It is equal on all
+    /// replicas at the same applied index. Reads everything once, in order.
     ///
     /// # Errors
     ///

@@ -26,6 +26,8 @@ mod runtime;
 #[cfg(feature = "node")]
 pub use bytes::Bytes;
 #[cfg(feature = "node")]
+pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
+#[cfg(feature = "node")]
 pub use kv_statemachine::watch::{Event, EventKind, WatchCounts, WatchRequest};
 #[cfg(feature = "node")]
 pub use kv_statemachine::{
@@ -36,11 +38,11 @@ pub use kv_statemachine::{
 };
 #[cfg(feature = "node")]
 pub use node::{
-    Alarm, AlarmKind, AutoCompaction, ChangePolicy, ChangeRefusal, Client, ClientLimits,
-    Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver, Error, Founder,
-    Header, HeldLease, HeldLock, KvSettings, LeaseCounts, LeaseTime, ListenAddress, MemberChange,
-    MemberStatus, Node, NodeBuilder, NodeStatus, Replicated, ReplicatedNode, ReplicationError,
-    StartError, TransportFactory, Watch, cluster_id, member_id,
+    Alarm, AlarmKind, AuthSettings, AutoCompaction, ChangePolicy, ChangeRefusal, Client,
+    ClientLimits, Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver,
+    Error, Founder, Header, HeldLease, HeldLock, KvSettings, LeaseCounts, LeaseTime, ListenAddress,
+    MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus, Replicated, ReplicatedNode,
+    ReplicationError, StartError, TransportFactory, Watch, cluster_id, member_id,
 };
 #[cfg(feature = "node")]
 pub use raft_core::{Index, Limits, NodeId, RoleName, Term};

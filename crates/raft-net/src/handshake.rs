@@ -10,7 +10,7 @@ use raft_core::{Incarnation, NodeId};
 use crate::frame::Lane;
 
 /// The version of the protocol between nodes. Nodes with different versions do not connect.
-pub const PROTOCOL_VERSION: u32 = 3;
+pub const PROTOCOL_VERSION: u32 = 4;
 
 /// The identity of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -227,7 +227,7 @@ pub fn socket_of(connection: &Connection) -> &Socket {
 }
 
 /// The address of the other side. A Unix socket has none.
-pub(crate) fn remote_address(socket: &Socket) -> Option<SocketAddr> {
+pub fn remote_address(socket: &Socket) -> Option<SocketAddr> {
     match socket {
         Either::Left(stream) => stream.peer_addr().ok(),
         Either::Right(_) => None,

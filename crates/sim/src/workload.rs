@@ -6,6 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use kv_statemachine::auth::Caller;
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError,
@@ -27,14 +28,18 @@ pub enum Request {
     LocalRead(RangeRequest),
     /// The renewal of the lease with this id.
     RenewLease(i64),
+    /// A write of a user. It has no tag.
+    WriteAs(Caller, Operation),
+    /// A read of a user, from what the node has applied. Only the permission is checked.
+    ReadAs(Caller, KeyRange),
 }
 
 impl Request {
     /// The outcome if the client never gets an answer.
     pub fn outcome_without_answer(&self) -> Outcome {
         match self {
-            Request::Write(_) => Outcome::Unknown,
-            Request::Read(_) | Request::LocalRead(_) => Outcome::NotRead,
+            Request::Write(_) | Request::WriteAs(..) => Outcome::Unknown,
+            Request::Read(_) | Request::LocalRead(_) | Request::ReadAs(..) => Outcome::NotRead,
             Request::RenewLease(_) => Outcome::Lease(LeaseOutcome::NotRenewed),
         }
     }
@@ -82,6 +87,12 @@ impl fmt::Display for Request {
                 }
                 LeaseTimeEvent::Ticked { ticks } => write!(f, "tick {ticks} in term {term}"),
             },
+            Request::Write(Operation::Auth(change)) => write!(f, "{change}"),
+            Request::Write(Operation::Login { .. }) => write!(f, "log in"),
+            Request::WriteAs(caller, operation) => {
+                write!(f, "{} as {caller:?}", Request::Write(operation.clone()))
+            }
+            Request::ReadAs(caller, range) => write!(f, "read {range} as {caller:?}"),
             Request::RenewLease(lease) => write!(f, "renew lease {lease}"),
             Request::Read(range) | Request::LocalRead(range) => write!(
                 f,
@@ -120,6 +131,8 @@ pub enum Outcome {
     NotRead,
     /// The outcome of the renewal of a lease.
     Lease(LeaseOutcome),
+    /// A node has checked the permission of a user on its state after this entry.
+    Checked(Index, Result<(), KvError>),
 }
 
 /// The outcome of a renewal.
@@ -154,6 +167,8 @@ impl fmt::Display for Outcome {
                 write!(f, "{} keys at revision {}", found.kvs.len(), found.revision)
             }
             Outcome::Read(Err(error)) => write!(f, "read refused: {error}"),
+            Outcome::Checked(_, Ok(())) => f.write_str("permitted"),
+            Outcome::Checked(_, Err(error)) => write!(f, "refused: {error}"),
             Outcome::NotRead => f.write_str("not read"),
             Outcome::Lease(LeaseOutcome::Renewed { ttl_seconds, .. }) => {
                 write!(f, "renewed for {ttl_seconds} s")
@@ -251,7 +266,10 @@ impl Generator {
             Request::Write(Operation::Put(put)) if put.lease == 0 => {
                 Some(Request::Write(Operation::Put(self.put(put.key.clone()))))
             }
-            Request::Write(_) | Request::RenewLease(_) => None,
+            Request::Write(_)
+            | Request::RenewLease(_)
+            | Request::WriteAs(..)
+            | Request::ReadAs(..) => None,
         }
     }
 
@@ -436,7 +454,9 @@ pub fn tag_of(operation: &Operation) -> Option<Tag> {
         | Operation::GrantLease(_)
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
-        | Operation::LeaseTime(_) => None,
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_)
+        | Operation::Login { .. } => None,
     }
 }
 
@@ -463,6 +483,7 @@ mod tests {
             match generators[i % 2].next(50) {
                 Request::Write(Operation::Compact(_) | Operation::Alarm(_)) => {}
                 Request::Read(_) | Request::LocalRead(_) | Request::RenewLease(_) => {}
+                Request::WriteAs(..) | Request::ReadAs(..) => {}
                 Request::Write(operation) => {
                     let tag = tag_of(&operation).expect("the write has a tag");
                     assert!(tags.insert(tag), "{tag} was given twice");

@@ -154,6 +154,13 @@ fn leases_that_a_deposed_leader_renews_are_found() {
     assert_found("renews-unconfirmed");
 }
 
+#[test]
+fn ways_around_permissions_are_found() {
+    assert_found("checks-only-before-proposing");
+    assert_found("checks-only-outer-txn");
+    assert_found("accepts-old-auth-revision");
+}
+
 /// The opposite is checked in `crates/node/tests/repository/planted_bugs.rs`: releases do not
 /// contain these names.
 #[test]

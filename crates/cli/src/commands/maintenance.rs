@@ -2,13 +2,13 @@
 
 use std::ffi::OsString;
 
+use etcd_client::Channel;
 use etcd_client::CompactionOptions;
 use prost::Message;
 use proto::etcdserverpb::alarm_request::AlarmAction;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, MoveLeaderRequest};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::{bad_arguments, endpoint, header, member_id, print_help, print_response};
 use crate::args::{AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, Globals, MoveLeaderArgs};

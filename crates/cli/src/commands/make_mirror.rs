@@ -24,6 +24,7 @@ use crate::args::{Globals, MakeMirrorArgs};
 use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
+use crate::go::prefix_end;
 use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
 use crate::terminal;
 
@@ -58,6 +59,7 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
     let destination = Settings {
         tls: tls.load()?,
         endpoints: split_endpoints(&[word.to_string_lossy().into_owned()]),
+        token: None,
         user: credentials(args.dest_user.clone(), args.dest_password.clone())?,
         ..source.clone()
     };
@@ -250,14 +252,6 @@ impl Mirror<'_> {
         let rest = key.strip_prefix(self.prefix.as_slice()).unwrap_or(key);
         [self.new_prefix.as_slice(), rest].concat()
     }
-}
-
-/// The end of the range of all keys with a prefix. `None` if the range has no end.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
 }
 
 /// The cluster that gets the copy, and the next transaction for it.

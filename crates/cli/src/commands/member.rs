@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 
+use etcd_client::Channel;
 use etcd_client::proto::{PbMember, PbMemberListResponse};
 use prost::Message;
 use proto::etcdserverpb::cluster_client::ClusterClient;
@@ -9,7 +10,6 @@ use proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{bad_arguments, header, is_serializable, member_id, print_help, print_response};
@@ -63,7 +63,7 @@ async fn run_list(globals: &Globals, consistency: &str) -> Result<(), Failure> {
 }
 
 /// Requests the members. `etcd-client` does not support a linearizable list, so the request is sent
-/// on the channel itself. The request needs no authentication.
+/// on the channel itself.
 ///
 /// # Errors
 /// The server refuses.

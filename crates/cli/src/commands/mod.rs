@@ -3,6 +3,7 @@
 //! Arguments are checked before the settings and before any request, as in etcdctl, so that the
 //! first error is the same.
 
+mod auth;
 mod check;
 mod del;
 mod elect;
@@ -59,6 +60,9 @@ pub fn run(args: Args) -> Result<(), Failure> {
             Some(Command::Defrag(args)) => maintenance::run_defrag(globals, &args).await,
             Some(Command::Endpoint(args)) => endpoint::run(globals, args).await,
             Some(Command::Member(args)) => member::run(globals, args).await,
+            Some(Command::Auth { command }) => auth::run_auth(globals, command).await,
+            Some(Command::User { command }) => auth::run_user(globals, command).await,
+            Some(Command::Role { command }) => auth::run_role(globals, command).await,
             Some(Command::Completion(args)) => run_completion(&args),
             Some(Command::MoveLeader(args)) => maintenance::run_move_leader(globals, &args).await,
             Some(Command::MakeMirror(args)) => make_mirror::run(globals, &args).await,

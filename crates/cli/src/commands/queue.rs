@@ -24,6 +24,7 @@ use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure};
 use crate::settings::Settings;
+use crate::terminal::print_note;
 
 /// A process in the queue: its lease and its key.
 pub struct Contender {
@@ -44,7 +45,15 @@ pub struct Session(KeepAlive);
 impl Session {
     /// Renews the lease. Returns when it is lost.
     pub async fn until_lost(&mut self) {
-        while let Ok(Some(_)) = self.0.renew().await {}
+        loop {
+            match self.0.renew().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return,
+                Err(failure) => {
+                    return print_note(format_args!("renewal refused: {}", failure.message()));
+                }
+            }
+        }
     }
 }
 

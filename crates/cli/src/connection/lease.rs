@@ -70,16 +70,27 @@ impl KeepAlive {
     pub async fn renew(&mut self) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
         sleep_until(self.due).await;
         match self.expires {
-            Some(expires) => timeout_at(expires, self.renew_somewhere()).await.unwrap_or(Ok(None)),
-            None => self.ask().await,
+            Some(expires) => {
+                timeout_at(expires, self.renew_somewhere(None)).await.unwrap_or(Ok(None))
+            }
+            None => self.renew_somewhere(Some(Instant::now() + self.attempt_timeout)).await,
         }
     }
 
-    /// Asks one server after the other.
-    async fn renew_somewhere(&mut self) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
+    /// Asks one server after the other. After `give_up`, a failure is returned.
+    async fn renew_somewhere(
+        &mut self,
+        give_up: Option<Instant>,
+    ) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
         loop {
             match self.ask().await {
-                Err(failure) if failure.retry != Retry::Never => self.servers.wait(&failure).await,
+                outcome if give_up.is_some_and(|time| Instant::now() >= time) => return outcome,
+                Err(failure)
+                    if failure.retry != Retry::Never
+                        || self.servers.needs_login(failure.message()) =>
+                {
+                    self.servers.wait(&failure).await
+                }
                 outcome => return outcome,
             }
         }

@@ -16,12 +16,18 @@ pub mod watch;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use etcd_client::{Client, ConnectOptions, Error, KvClient};
+use etcd_client::{Client, ConnectOptions, KvClient};
 use prost::Message;
+use proto::etcdserverpb::AuthenticateRequest;
+use proto::etcdserverpb::auth_client::AuthClient;
 use target::Target;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Request};
 use tonic::transport::Channel;
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceExt as _};
 
 use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
@@ -35,6 +41,16 @@ const LONG_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The error of a server without users when a client logs in.
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
+
+/// The errors of a server for a token that has ended, or for a missing one.
+const LOGIN_ERRORS: [&str; 3] = [
+    "etcdserver: invalid auth token",
+    "etcdserver: revision of auth store is old",
+    "etcdserver: user name is empty",
+];
+
+/// How often a request is repeated with a new token. Each change of users outdates a JWT.
+const MAX_LOGINS: usize = 10;
 
 /// The kind of a request, which decides whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +77,8 @@ struct Limits {
 pub struct Connection {
     /// The client of the etcd API.
     pub client: Client,
-    /// The channel, for requests that the client does not support.
-    pub channel: Channel,
+    /// The channel, for requests that the client does not support. It adds the token.
+    pub channel: etcd_client::Channel,
     limits: Limits,
 }
 
@@ -76,27 +92,26 @@ impl Connection {
         channel: Channel,
         require_leader: bool,
     ) -> Result<Connection, Failure> {
-        let options = ConnectOptions::new().with_require_leader(require_leader);
-        let with_user = match &settings.user {
-            Some((name, password)) => options.clone().with_user(name.as_str(), password.as_str()),
-            None => options.clone(),
-        };
-        let connect = async |options| {
-            Client::from_channel(etcd_client::Channel::Tonic(channel.clone()), Some(options)).await
-        };
-        let client = match connect(with_user).await {
-            // If the server has no users, the command continues without a login, as in etcdctl.
-            Err(Error::GRpcStatus(status)) if status.message() == NO_AUTH => connect(options).await,
-            client => client,
-        };
-        let client = client.map_err(|error| {
-            let failure = Failure::from(error);
+        let token = log_in(settings, channel.clone()).await.map_err(|failure| {
             let retry = match failure.retry {
                 Retry::Never => Retry::Never,
                 Retry::Reads | Retry::All => Retry::All,
             };
             Failure { exit: Exit::BadConnection, retry, ..failure }
         })?;
+        let token = token.map(HeaderValue::try_from).transpose();
+        let token =
+            token.map_err(|_| Failure::new(Exit::BadArguments, "the token is malformed"))?;
+        let channel = channel.map_request(move |mut request: Request<Body>| {
+            if let Some(token) = &token {
+                request.headers_mut().insert("token", token.clone());
+            }
+            request
+        });
+        let channel =
+            etcd_client::Channel::Custom(BoxCloneSyncService::new(channel.map_err(BoxError::from)));
+        let options = ConnectOptions::new().with_require_leader(require_leader);
+        let client = Client::from_channel(channel.clone(), Some(options)).await?;
         Ok(Connection {
             client,
             channel,
@@ -122,6 +137,20 @@ impl Connection {
             return Err(Failure::too_long(size, self.limits.request));
         }
         Ok(())
+    }
+}
+
+/// The token for a new connection, if one is needed.
+async fn log_in(settings: &Settings, channel: Channel) -> Result<Option<String>, Failure> {
+    let user = settings.user.clone().filter(|(_, password)| !password.is_empty());
+    let (Some((name, password)), None) = (user, &settings.token) else {
+        return Ok(settings.token.clone());
+    };
+    match AuthClient::new(channel).authenticate(AuthenticateRequest { name, password }).await {
+        Ok(answer) => Ok(Some(answer.into_inner().token)),
+        // If the server has no users, the command continues without a login, as in etcdctl.
+        Err(status) if status.message() == NO_AUTH => Ok(None),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -262,6 +291,7 @@ impl Servers {
     ) -> Result<T, Failure> {
         let deadline = Instant::now() + self.settings.command_timeout;
         let mut last: Option<String> = None;
+        let mut logins = 0;
         loop {
             let outcome = match self.connect(deadline).await {
                 Ok(connection) => timeout_at(deadline, ask(connection))
@@ -270,6 +300,10 @@ impl Servers {
                 Err(failure) => Err(with_last_error(failure, &last)),
             };
             let failure = match outcome {
+                Err(failure) if logins < MAX_LOGINS && self.needs_login(failure.message()) => {
+                    (logins, self.open) = (logins + 1, None);
+                    continue;
+                }
                 Err(failure) if failure.retry != Retry::Never => failure,
                 outcome => return outcome,
             };
@@ -318,6 +352,11 @@ impl Servers {
         let login = timeout_at(deadline, login).await;
         let connection = login.map_err(|_| timed_out(self.name(), RequestKind::Read))??;
         Ok(self.open.insert(connection).clone())
+    }
+
+    /// Whether a new connection, with a new login, may help.
+    fn needs_login(&self, error: &str) -> bool {
+        self.settings.user.is_some() && LOGIN_ERRORS.iter().any(|known| error.ends_with(known))
     }
 
     /// Closes the connection. The next one is to another server if possible.

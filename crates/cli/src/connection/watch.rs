@@ -94,6 +94,10 @@ impl Watcher {
             }
         };
         match stream.message().await? {
+            Some(response) if self.servers.needs_login(response.cancel_reason()) => Err(Failure {
+                retry: Retry::All,
+                ..Failure::new(Exit::Error, response.cancel_reason())
+            }),
             Some(response) => Ok(response.0),
             None => {
                 let failure = Failure::new(Exit::Error, "the server has ended the watch");

@@ -8,7 +8,7 @@ use etcd_client::proto::{
     PbTxnOpResponse, PbTxnResponse, PbWatchResponse,
 };
 
-use super::{Alarms, Health, Response, event_type};
+use super::{Alarms, AuthAnswer, AuthContent, Health, Response, event_type};
 use crate::go::{format_duration, quote};
 
 /// Formats a response. `None` if the format does not support it. `hex` affects ids, not keys and
@@ -35,6 +35,7 @@ pub fn render(answer: &Response, hex: bool) -> Option<String> {
         }
         Response::Members(list) => fields.members(list),
         Response::Alarms(alarms) => fields.alarms(alarms),
+        Response::Auth(answer) => fields.auth(answer)?,
         Response::Changed(_) | Response::Moved(_) => return None,
         Response::Health(list) => list.iter().for_each(|health| fields.health(health)),
         Response::Status(list) => {
@@ -58,6 +59,28 @@ impl Fields {
         if let Some(previous) = &response.prev_kv {
             self.key_value("Prev", previous);
         }
+    }
+
+    /// `None` for the responses that etcdctl cannot print in this format.
+    fn auth(&mut self, answer: &AuthAnswer) -> Option<()> {
+        self.header(answer.header.as_ref());
+        match &answer.content {
+            AuthContent::Done(_) => {}
+            AuthContent::Roles(names) => {
+                self.text += "\"Roles\" :";
+                self.text.extend(names.iter().map(|name| format!(" {}", quote(name.as_bytes()))));
+                self.text += "\n";
+            }
+            AuthContent::Role(_, permissions) => {
+                for permission in permissions {
+                    self.field("PermType", format!(" {}", permission.perm_type().as_str_name()));
+                    self.quoted("Key", &permission.key);
+                    self.quoted("RangeEnd", &permission.range_end);
+                }
+            }
+            AuthContent::Status(..) | AuthContent::Users(_) | AuthContent::User(..) => return None,
+        }
+        Some(())
     }
 
     fn get(&mut self, response: &PbRangeResponse) {

@@ -11,7 +11,7 @@ use etcd_client::proto::{
     PbTxnResponse, PbWatchResponse,
 };
 
-use super::{Health, Response};
+use super::{AuthAnswer, AuthContent, Health, Response};
 use crate::go::format_duration;
 
 /// Formats a response. `hex` affects only the ids in a list of members.
@@ -53,6 +53,7 @@ pub fn render(answer: &Response, hex: bool) -> String {
             let response_header = alarms.header.as_ref().map(header);
             Object::new().optional("header", response_header).list("alarms", raised).end()
         }
+        Response::Auth(answer) => auth(answer),
         // All fields of etcd's response are empty.
         Response::Moved(_) => Object::new().end(),
         Response::Health(list) => nullable(list.iter().map(health)),
@@ -116,6 +117,28 @@ impl Object {
     fn end(self) -> String {
         self.0 + "}"
     }
+}
+
+fn auth(answer: &AuthAnswer) -> String {
+    let object = Object::new().optional("header", answer.header.as_ref().map(header));
+    let object = match &answer.content {
+        AuthContent::Done(_) => object,
+        AuthContent::Status(is_enabled, revision) => {
+            object.flag("enabled", *is_enabled).number("authRevision", *revision)
+        }
+        AuthContent::Users(names) => object.list("users", names.iter().map(|name| string(name))),
+        AuthContent::Roles(names) | AuthContent::User(_, names) => {
+            object.list("roles", names.iter().map(|name| string(name)))
+        }
+        AuthContent::Role(_, permissions) => {
+            let permissions = permissions.iter().map(|it| {
+                let object = Object::new().number("permType", it.perm_type);
+                object.bytes("key", &it.key).bytes("range_end", &it.range_end).end()
+            });
+            object.list("perm", permissions)
+        }
+    };
+    object.end()
 }
 
 fn put(response: &PbPutResponse) -> String {

@@ -5,7 +5,7 @@ mod json;
 mod simple;
 mod table;
 
-pub use simple::unhealthy;
+pub use simple::{permitted_keys, unhealthy};
 
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use etcd_client::proto::{
 };
 use etcd_client::{AlarmType, EventType};
 use prost::Message;
+use proto::authpb::Permission;
 
 use crate::failure::{Exit, Failure};
 
@@ -162,6 +163,34 @@ pub struct LeaderMove {
     pub protobuf: Vec<u8>,
 }
 
+/// A response about users or roles.
+#[derive(Clone, Debug)]
+pub struct AuthAnswer {
+    /// The header of the response.
+    pub header: Option<PbResponseHeader>,
+    /// The rest of it.
+    pub content: AuthContent,
+    /// The response in protobuf, for `--write-out=protobuf`.
+    pub protobuf: Vec<u8>,
+}
+
+/// What a response says about users or roles.
+#[derive(Clone, Debug)]
+pub enum AuthContent {
+    /// A change was made. The text describes it.
+    Done(String),
+    /// Whether authentication is enabled, and the auth revision.
+    Status(bool, u64),
+    /// The names of all users.
+    Users(Vec<String>),
+    /// The names of all roles.
+    Roles(Vec<String>),
+    /// A user and its roles.
+    User(String, Vec<String>),
+    /// A role and its permissions.
+    Role(String, Vec<Permission>),
+}
+
 impl Output {
     /// Refuses the format `table`. A command that cannot print a table calls this first, so that it
     /// fails before it changes anything or waits.
@@ -218,6 +247,8 @@ pub enum Response {
     Changed(MemberChange),
     /// Of `alarm list` and `alarm disarm`.
     Alarms(Alarms),
+    /// Of `auth`, `user` and `role`.
+    Auth(AuthAnswer),
     /// Of `move-leader`.
     Moved(LeaderMove),
     /// Of `endpoint health`, one for each endpoint.
@@ -274,6 +305,7 @@ fn encode(answer: &Response) -> Option<Vec<u8>> {
         Response::Members(list) => Some(list.encode_to_vec()),
         Response::Changed(changed) => Some(changed.protobuf.clone()),
         Response::Alarms(alarms) => Some(alarms.protobuf.clone()),
+        Response::Auth(answer) => Some(answer.protobuf.clone()),
         Response::Moved(moved) => Some(moved.protobuf.clone()),
         Response::Health(_) | Response::Status(_) | Response::Hash(_) => None,
     }

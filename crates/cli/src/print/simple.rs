@@ -4,12 +4,13 @@ use etcd_client::proto::{
     PbDeleteResponse, PbKeyValue, PbPutResponse, PbRangeResponse, PbTxnOpResponse, PbTxnResponse,
     PbWatchResponse,
 };
+use proto::authpb::{Permission, permission};
 
 use super::{
-    Alarms, Health, LeaderMove, LeaseTime, MemberAction, MemberChange, Output, Response,
-    event_type, table,
+    Alarms, AuthContent, Health, LeaderMove, LeaseTime, MemberAction, MemberChange, Output,
+    Response, event_type, table,
 };
-use crate::go::{format_duration, quote};
+use crate::go::{format_duration, prefix_end, quote};
 
 /// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,
 /// with the text from [`unhealthy`].
@@ -50,6 +51,9 @@ pub fn render(answer: &Response, output: Output) -> Vec<u8> {
         Response::Moved(LeaderMove { from, to, .. }) => {
             line(&mut text, format!("Leadership transferred from {from:x} to {to:x}").as_bytes());
         }
+        Response::Auth(answer) => {
+            auth(&answer.content).iter().for_each(|words| line(&mut text, words.as_bytes()))
+        }
         Response::Health(list) => healthy(&mut text, list),
         Response::Status(list) => lists(&mut text, table::status(list)),
         Response::Hash(list) => lists(&mut text, table::hashes(list)),
@@ -60,6 +64,52 @@ pub fn render(answer: &Response, output: Output) -> Vec<u8> {
 /// The line for an unhealthy endpoint.
 pub fn unhealthy(endpoint: &str, error: &str) -> String {
     format!("{endpoint} is unhealthy: failed to commit proposal: {error}")
+}
+
+/// The keys of a permission.
+pub fn permitted_keys(key: &[u8], range_end: &[u8]) -> String {
+    let key = String::from_utf8_lossy(key);
+    match range_end {
+        [] => key.into_owned(),
+        [0] => format!("[{key}, <open ended>"),
+        end => format!("[{key}, {})", String::from_utf8_lossy(end)),
+    }
+}
+
+/// The lines about users or roles.
+fn auth(content: &AuthContent) -> Vec<String> {
+    match content {
+        AuthContent::Done(words) => vec![words.clone()],
+        AuthContent::Status(is_enabled, revision) => vec![
+            format!("Authentication Status: {is_enabled}"),
+            format!("AuthRevision: {revision}"),
+        ],
+        AuthContent::Users(names) | AuthContent::Roles(names) => names.clone(),
+        AuthContent::User(name, roles) => {
+            let roles = roles.iter().fold("Roles:".to_owned(), |all, role| all + " " + role);
+            vec![format!("User: {name}"), roles]
+        }
+        AuthContent::Role(name, permissions) => {
+            let mut lines = vec![format!("Role {name}")];
+            for (title, other) in
+                [("KV Read:", permission::Type::Write), ("KV Write:", permission::Type::Read)]
+            {
+                lines.push(title.to_owned());
+                lines.extend(
+                    permissions.iter().filter(|it| it.perm_type() != other).map(permission),
+                );
+            }
+            lines
+        }
+    }
+}
+
+fn permission(Permission { key, range_end, .. }: &Permission) -> String {
+    let keys = permitted_keys(key, range_end);
+    match !key.is_empty() && prefix_end(key).unwrap_or_else(|| vec![0]) == *range_end {
+        true => format!("\t{keys} (prefix {})", String::from_utf8_lossy(key)),
+        false => format!("\t{keys}"),
+    }
 }
 
 fn put(text: &mut Vec<u8>, response: &PbPutResponse, output: Output) {

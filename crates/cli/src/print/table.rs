@@ -26,6 +26,7 @@ pub fn render(answer: &Response) -> Option<String> {
         | Response::Leases(_)
         | Response::Alarms(_)
         | Response::Changed(_)
+        | Response::Auth(_)
         | Response::Moved(_) => None,
     }
 }

@@ -31,8 +31,7 @@ impl From<Output> for Outcome {
 const NO_COUNTERPART: &[(&str, &str)] = &[
     ("{\"level\":\"warn\"", "the log of etcdctl's library, about its attempts and its environment"),
     ("kvctl: ", "advice of kvctl, what to do about an error"),
-    ("\tauth", "etcdctl suggests a command that kvctl does not have"),
-    ("\tdowngrade", "as above"),
+    ("\tdowngrade", "etcdctl suggests a command that kvctl does not have"),
 ];
 
 /// Values that differ between two runs: `(text before the value, characters that end it, reason)`.

@@ -6,6 +6,7 @@
 //! does not know, the node stops, because its state would differ from that of other replicas. If a
 //! payload cannot be decoded at all, that is the same on all replicas, so the reply is an error.
 
+pub mod auth;
 pub mod requests;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use raft_core::{Entry, Index, NodeId, Term};
 use raft_storage::StorageError;
 
 use crate::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::auth::Caller;
 use crate::error::KvError;
 use crate::request::{
     CompactRequest, Compare, CompareOperand, DeleteRangeRequest, LeaseTimeEvent, LeaseTimeRequest,
@@ -25,9 +27,15 @@ use crate::request::{
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
 pub const FORMAT: u8 = 2;
 
-/// Encodes a command as the payload of an entry.
+/// Encodes the command of an anonymous caller as the payload of an entry.
 pub fn encode(operation: &Operation) -> Bytes {
-    command_message(operation).encode_to_vec().into()
+    encode_as(&Caller::Anonymous, operation)
+}
+
+/// Encodes the command of a caller as the payload of an entry.
+pub fn encode_as(caller: &Caller, operation: &Operation) -> Bytes {
+    let (operation, caller) = (Some(operation_message(operation)), auth::caller_message(caller));
+    wire::Command { operation, caller }.encode_to_vec().into()
 }
 
 /// Decodes the command in an entry. The inner error is the reply to the command, the same on every
@@ -36,7 +44,7 @@ pub fn encode(operation: &Operation) -> Bytes {
 /// # Errors
 ///
 /// If the format, the operation or a part of it is unknown. The node must be upgraded.
-pub fn decode(entry: &Entry) -> Result<Result<Operation, KvError>, StorageError> {
+pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, StorageError> {
     if entry.format != FORMAT {
         return Err(unknown(entry, &format!("command format {} is", entry.format)));
     }
@@ -51,7 +59,7 @@ pub fn decode(entry: &Entry) -> Result<Result<Operation, KvError>, StorageError>
         None => Err(unknown(entry, "its operation is")),
         // No node of this version proposes a command that it would refuse, so a newer version did.
         Some(operation) => read_operation(operation)
-            .map(Ok)
+            .map(|operation| Ok((auth::read_caller(command.caller), operation)))
             .map_err(|_| unknown(entry, "a part of its operation is")),
     }
 }
@@ -67,9 +75,9 @@ pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
 }
 
 /// Equal commands give equal messages, in all versions.
-fn command_message(operation: &Operation) -> wire::Command {
+fn operation_message(operation: &Operation) -> wire::command::Operation {
     use wire::command::Operation as Wire;
-    let operation = match operation {
+    match operation {
         Operation::Put(request) => Wire::Put(put_message(request)),
         Operation::DeleteRange(request) => Wire::DeleteRange(delete_range_message(request)),
         Operation::Txn(request) => Wire::Txn(txn_message(request)),
@@ -95,8 +103,9 @@ fn command_message(operation: &Operation) -> wire::Command {
             Wire::RenewLease(wire::RenewLeaseRequest { lease: *lease, granted: granted_at.0 })
         }
         Operation::LeaseTime(request) => Wire::LeaseTime(lease_time_message(request)),
-    };
-    wire::Command { operation: Some(operation) }
+        Operation::Auth(change) => Wire::Auth(auth::change_message(change)),
+        Operation::Login { token_hash } => Wire::Login(token_hash.clone()),
+    }
 }
 
 fn alarm_message(request: &AlarmRequest) -> wire::AlarmRequest {
@@ -215,6 +224,8 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
             Operation::RenewLease { lease: request.lease, granted_at: Index(request.granted) }
         }
         Wire::LeaseTime(request) => Operation::LeaseTime(read_lease_time(request)?),
+        Wire::Auth(change) => Operation::Auth(auth::read_change(change)?),
+        Wire::Login(token_hash) => Operation::Login { token_hash },
     })
 }
 
@@ -266,10 +277,12 @@ mod tests {
         let mut rng = Rng::new(1);
         for _ in 0..500 {
             commands.push(random::operation(&mut rng, 10));
+            commands.push(Operation::Auth(random::auth_change(&mut rng)));
         }
         for command in commands {
-            let decoded = decode(&entry(FORMAT, encode(&command))).expect("a known format");
-            assert_eq!(decoded, Ok(command));
+            let caller = random::caller(&mut rng, 10);
+            let decoded = decode(&entry(FORMAT, encode_as(&caller, &command)));
+            assert_eq!(decoded.expect("a known format"), Ok((caller, command)));
         }
     }
 
@@ -287,7 +300,7 @@ mod tests {
         let success = vec![etcd::RequestOp { request: None }];
         let txn = etcd::TxnRequest { success, ..Default::default() };
         let operation = Some(wire::command::Operation::Txn(txn));
-        let command = wire::Command { operation };
+        let command = wire::Command { operation, caller: None };
         let error = decode(&entry(FORMAT, command.encode_to_vec().into())).unwrap_err().to_string();
         assert!(error.contains("a part") && error.contains("upgrade this node"), "{error}");
     }
@@ -331,7 +344,7 @@ mod tests {
         let range = etcd::TxnRequest { success, ..Default::default() };
         for txn in [compare(5, 0), compare(0, 4), range] {
             let operation = Some(wire::command::Operation::Txn(txn));
-            refused(wire::Command { operation }.encode_to_vec());
+            refused(wire::Command { operation, caller: None }.encode_to_vec());
         }
     }
 
@@ -380,8 +393,19 @@ mod tests {
         for (command, expected) in commands {
             let hex: String = encode(&command).iter().map(|byte| format!("{byte:02x}")).collect();
             assert_eq!(hex, expected, "{command:?}");
-            assert_eq!(decode(&entry(FORMAT, encode(&command))).expect("it is known"), Ok(command));
+            let decoded = decode(&entry(FORMAT, encode(&command))).expect("it is known");
+            assert_eq!(decoded, Ok((Caller::Anonymous, command)));
         }
+    }
+
+    /// As [`golden_bytes`], for callers and users.
+    #[test]
+    fn golden_bytes_of_callers() {
+        let enable = Operation::Auth(crate::auth::AuthChange::SetEnabled(true));
+        assert_eq!(encode_as(&Caller::Node, &enable), &b"\x62\x02\x08\x01\x70\x01"[..]);
+        let user = Caller::User { name: "u".to_owned(), auth_revision: Some(7) };
+        let login = Operation::Login { token_hash: "h".into() };
+        assert_eq!(encode_as(&user, &login), &b"\x6a\x01h\x7a\x05\x0a\x01u\x10\x07"[..]);
     }
 
     /// As [`golden_bytes`], for all parts of a transaction.

@@ -18,6 +18,7 @@ use super::{
 use crate::error::KvError;
 use crate::limits::MAX_QUEUED_WATCH_BYTES;
 use crate::planted::has_planted_bug;
+use crate::request::KeyRange;
 use crate::view::{KvReader, KvView};
 
 /// Watchers with a common queue. They end when the stream is dropped.
@@ -111,6 +112,11 @@ impl WatchStream {
     /// The first revision whose changes a watcher gets. `None` if there is no such watcher.
     pub fn start_revision(&self, id: i64) -> Option<i64> {
         self.watchers.get(&id).map(|entry| entry.watcher.first)
+    }
+
+    /// The ids of all watchers, with their keys.
+    pub fn ranges(&self) -> impl Iterator<Item = (i64, &KeyRange)> {
+        self.watchers.iter().map(|(id, entry)| (*id, &entry.watcher.request.range))
     }
 
     fn free_id(&mut self) -> i64 {

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
 use kv_statemachine::model::{Change, Model};
 use kv_statemachine::{
-    HashKv, KeyRange, KeyValue, KvError, PutRequest, ReadError, Reply, RequestOp, TxnRequest,
-    check_txn,
+    HashKv, KeyRange, KeyValue, KvError, Operation, PutRequest, ReadError, Reply, RequestOp,
+    TxnRequest, check_txn, codec,
 };
-use raft_core::{NodeId, Position, Term};
+use raft_core::{EntryKind, NodeId, Position, Term};
 use raft_storage::StateMachine;
 
 use crate::support::{Node, Rng, correct_lease_index, random};
@@ -42,7 +43,7 @@ fn run_sequence(seed: u64, steps: u64) {
         let at = format!("seed {seed} step {step}");
         let operation = random::operation(&mut rng, model.revision());
         let operation = correct_lease_index(operation, &node.view(), &mut rng);
-        let is_compaction = matches!(operation, kv_statemachine::Operation::Compact(_));
+        let is_compaction = matches!(operation, Operation::Compact(_));
         if is_compaction && !compacts && !rng.one_in(30) {
             continue;
         }
@@ -78,6 +79,49 @@ fn run_sequence(seed: u64, steps: u64) {
         let revision = rng.below(model.revision() as u64 + 2) as i64;
         let hash = view.hash_kv(revision, &|| false).map_err(refused);
         assert_eq!(hash, hash_kv(&model, revision), "{at}: hash of {revision}");
+    }
+}
+
+#[test]
+fn users_are_permitted_what_the_model_permits() {
+    for seed in 0..200 {
+        let (mut rng, mut node, mut model) = (Rng::new(seed), Node::new(), Model::default());
+        let mut first = [
+            AuthChange::AddUser { user: ROOT.into(), password_hash: None },
+            AuthChange::GrantRole { user: ROOT.into(), role: ROOT.into() },
+        ]
+        .into_iter();
+        for step in 0..400 {
+            let user = random::caller(&mut rng, model.users().revision());
+            let (caller, operation) = match (first.next(), rng.below(20)) {
+                (Some(change), _) => (&Caller::Node, Operation::Auth(change)),
+                (_, 0..6) => (&Caller::Node, Operation::Auth(random::auth_change(&mut rng))),
+                (_, 6) => (&user, Operation::Auth(random::auth_change(&mut rng))),
+                (_, 7) => (&user, Operation::Login { token_hash: Bytes::new() }),
+                _ => (&user, random::operation(&mut rng, model.revision())),
+            };
+            let at = format!("seed {seed} step {step}, {user:?}");
+            let payload = codec::encode_as(caller, &operation);
+            let entry = node.entry_of(EntryKind::COMMAND, codec::FORMAT, payload);
+            let outcome = model.apply_as(caller, &operation, entry.position());
+            assert_eq!(
+                node.apply(&[entry]).unwrap(),
+                [Some(Reply { outcome })],
+                "{at}: {operation:?}"
+            );
+            if rng.one_in(30) {
+                node = node.restart().expect("it opens");
+            } else if rng.one_in(30) {
+                let mut other = Node::new();
+                node.send_snapshot(&mut other).expect("the disks work");
+                node = other;
+            }
+            let (view, range) = (node.view(), random::key_range(&mut rng));
+            assert_eq!(view.auth().status().revision, model.users().revision(), "{at}");
+            let expected = model.users().check_read(&user, &range).map_err(KvError::from);
+            let found = view.authorize(&user, &[Need::Keys(Access::Read, range.clone())]);
+            assert_eq!(found.map_err(refused), expected, "{at}: {range}");
+        }
     }
 }
 

@@ -207,6 +207,7 @@ impl Session {
                 writeln!(out, "lease {lease} for {ttl_seconds} s, revision={revision}")?;
             }
             Response::RevokeLease { revision } => writeln!(out, "ok revision={revision}")?,
+            Response::Auth | Response::Login(_) => unreachable!("scripts have no users"),
             Response::RenewLease => out.push_str("ok\n"),
             Response::LeaseTime { has_effect: true } => {
                 writeln!(out, "done, revision={}", self.node.view().revision())?;

@@ -1,10 +1,10 @@
 //! Checks each gRPC call before its message is read, and limits how many are open.
 //!
 //! ```text
-//!   head ─▶ is it valid gRPC? ─▶ below the limits? ─▶ body, counted ─▶ service
-//!                │                      │                   │
-//!                ▼                      ▼                   ▼
-//!        refused as in Go       too many requests    too many, too slow
+//!   head ─▶ is it valid gRPC? ─▶ below the limits? ─▶ may the caller? ─▶ body, counted ─▶ service
+//!                │                      │                   │                  │
+//!                ▼                      ▼                   ▼                  ▼
+//!        refused as in Go       too many requests       see `auth`     too many, too slow
 //! ```
 //!
 //! A call above the limits is refused as soon as its head has arrived. Its message is not read,
@@ -25,10 +25,12 @@ use http::{Extensions, Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
+use tokio_util::either::Either;
 use tonic::Status;
 use tonic::server::NamedService;
 use tower_service::Service;
 
+use super::auth::{AnonymousCall, Authenticator, MAX_ANONYMOUS_BYTES};
 use super::metrics::ClientBytes;
 use super::{go_grpc, status};
 
@@ -42,6 +44,7 @@ const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 #[derive(Clone)]
 pub struct Admission<S> {
     inner: S,
+    authenticator: Arc<Authenticator>,
     message_bytes: usize,
     /// Counts the traffic, for the metrics.
     bytes: Arc<ClientBytes>,
@@ -51,8 +54,13 @@ pub struct Admission<S> {
 impl<S> Admission<S> {
     /// Checks only the heads of calls. `message_bytes` is the size limit of the service for
     /// messages; it is named in errors.
-    pub fn new(inner: S, message_bytes: usize, bytes: Arc<ClientBytes>) -> Admission<S> {
-        Admission { inner, message_bytes, bytes, limits: None }
+    pub fn new(
+        inner: S,
+        authenticator: Arc<Authenticator>,
+        message_bytes: usize,
+        bytes: Arc<ClientBytes>,
+    ) -> Admission<S> {
+        Admission { inner, authenticator, message_bytes, bytes, limits: None }
     }
 
     /// Also refuses calls above the limits.
@@ -77,6 +85,7 @@ impl<S: NamedService> NamedService for Admission<S> {
 impl<S> Service<Request<HttpBody>> for Admission<S>
 where
     S: Service<Request<RequestBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
+    S: Clone + Send + 'static,
     S::Future: Send + 'static,
 {
     type Response = Response<ResponseBody>;
@@ -98,7 +107,13 @@ where
         let (uri, message_bytes) = (request.uri().clone(), self.message_bytes);
         let (received, bytes) = (Arc::clone(&self.bytes), Arc::clone(&self.bytes));
         let request = request.map(|body| RequestBody::new(body, received, permit.clone()));
-        let answer = self.inner.call(request);
+        let answer = match self.authenticator.ignores(&request) {
+            true => Either::Left(self.inner.call(request)),
+            false => {
+                let (inner, authenticator) = (self.inner.clone(), Arc::clone(&self.authenticator));
+                Either::Right(Box::pin(call_if_permitted(inner, authenticator, request)))
+            }
+        };
         Box::pin(async move {
             let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
             let mut response = tokio::select! {
@@ -111,14 +126,36 @@ where
             };
             go_grpc::reword_status(response.headers_mut(), uri.path(), message_bytes);
             let unread = response.extensions_mut().remove::<Arc<UnreadAnswer>>();
+            let anonymous = response.extensions_mut().remove();
             Ok(response.map(|inner| ResponseBody {
                 inner,
                 bytes: Some(bytes),
                 deadline,
                 _permit: permit,
                 _unread: unread,
+                _anonymous: anonymous,
             }))
         })
+    }
+}
+
+async fn call_if_permitted<S>(
+    mut service: S,
+    authenticator: Arc<Authenticator>,
+    mut request: Request<RequestBody>,
+) -> Result<S::Response, S::Error>
+where
+    S: Service<Request<RequestBody>, Response = Response<tonic::body::Body>>,
+{
+    match authenticator.admit(&mut request).await {
+        Ok(None) => service.call(request).await,
+        Ok(Some(anonymous)) => {
+            request.body_mut().bytes_left = MAX_ANONYMOUS_BYTES as u64;
+            let mut response = service.call(request).await?;
+            response.extensions_mut().insert(anonymous);
+            Ok(response)
+        }
+        Err(refusal) => Ok(refusal.into_http()),
     }
 }
 
@@ -143,6 +180,8 @@ pub struct RequestBody {
     /// Counts the traffic, for the metrics.
     bytes: Arc<ClientBytes>,
     permit: Option<Arc<RequestPermit>>,
+    /// How many more bytes it may have.
+    bytes_left: u64,
     /// The time limit. It starts when the service first waits for data.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -154,7 +193,7 @@ impl RequestBody {
         bytes: Arc<ClientBytes>,
         permit: Option<Arc<RequestPermit>>,
     ) -> RequestBody {
-        RequestBody { inner, bytes, permit, deadline: None }
+        RequestBody { inner, bytes, permit, bytes_left: u64::MAX, deadline: None }
     }
 
     fn is_too_late(&mut self, context: &mut Context<'_>) -> bool {
@@ -185,6 +224,10 @@ impl Body for RequestBody {
         if let Some(data) = frame.data_ref() {
             let bytes = data.len() as u64;
             self.bytes.received.fetch_add(bytes, Ordering::Relaxed);
+            let Some(left) = self.bytes_left.checked_sub(bytes) else {
+                return Poll::Ready(Some(Err(status::too_large_without_user().into())));
+            };
+            self.bytes_left = left;
             if self.permit.as_ref().is_some_and(|permit| permit.add_bytes(bytes).is_err()) {
                 return Poll::Ready(Some(Err(status::too_many_requests().into())));
             }
@@ -210,12 +253,20 @@ pub struct ResponseBody {
     deadline: Option<Pin<Box<Sleep>>>,
     _permit: Option<Arc<RequestPermit>>,
     _unread: Option<Arc<UnreadAnswer>>,
+    _anonymous: Option<Arc<AnonymousCall>>,
 }
 
 impl ResponseBody {
     fn empty() -> ResponseBody {
         let inner = tonic::body::Body::empty();
-        ResponseBody { inner, bytes: None, deadline: None, _permit: None, _unread: None }
+        ResponseBody {
+            inner,
+            bytes: None,
+            deadline: None,
+            _permit: None,
+            _unread: None,
+            _anonymous: None,
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use raft_net::listener::{Connection, has_data, socket_of};
+use raft_net::listener::{Connection, has_data, remote_address, socket_of};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -25,6 +25,7 @@ use tower_service::Service as _;
 
 use super::access::OverTls;
 use super::admission::{RenewalStreams, UnreadBytes};
+use super::auth::Remote;
 use super::metrics::Metrics;
 use super::options::Options;
 
@@ -45,6 +46,7 @@ pub struct ConnectionHandler {
     router: Router,
     head_timeout: Duration,
     min_ping_interval: Duration,
+    has_cert_users: bool,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
 }
@@ -77,6 +79,7 @@ impl ConnectionHandler {
             router,
             head_timeout: options.head_timeout,
             min_ping_interval: options.keepalive_min_time,
+            has_cert_users: options.has_cert_users,
             metrics: Arc::clone(metrics),
             stop: stop.clone(),
         }
@@ -95,9 +98,15 @@ impl ConnectionHandler {
         let (router, unread) = (self.router, Arc::<UnreadBytes>::default());
         let renewals = RenewalStreams::default();
         let is_tls = matches!(stream, Either::Right(_));
+        let user = match &stream {
+            Either::Right(stream) if self.has_cert_users => stream.common_name().map(Arc::from),
+            _ => None,
+        };
+        let remote = Remote { address: remote_address(socket_of(&stream)), user };
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&unread));
             request.extensions_mut().insert(renewals.clone());
+            request.extensions_mut().insert(remote.clone());
             if is_tls {
                 request.extensions_mut().insert(OverTls);
             }

@@ -16,6 +16,7 @@
 //! | `connection` | client connections, buffered writes, limits on pings |
 //! | `router` | the service or page for each path |
 //! | `admission` | limits on open requests, checked before a message is read |
+//! | `auth` | who calls, which methods they may use, the audit log |
 //! | `go_grpc` | checks of gRPC request headers, and error texts, as in Go's gRPC |
 //! | `service` | the gRPC services |
 //! | `convert` | from answers of the store to etcd's messages |
@@ -29,6 +30,7 @@
 
 mod access;
 mod admission;
+mod auth;
 mod connection;
 mod convert;
 mod gateway;
@@ -56,10 +58,12 @@ use tonic_health::server::HealthReporter;
 use crate::Client;
 use crate::runtime::OwnedRuntime;
 
+pub use auth::{Jwt, JwtError};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use raft_net::listener::Listener;
 
+use auth::Authenticator;
 use connection::ConnectionHandler;
 use router::Routers;
 
@@ -98,6 +102,9 @@ pub enum ServeError {
     /// A socket cannot be used.
     #[error("the socket for clients cannot be used: {0}")]
     Socket(io::Error),
+    /// The audit log cannot be opened.
+    #[error("the audit log cannot be written: {0}")]
+    AuditLog(io::Error),
 }
 
 impl Server {
@@ -113,6 +120,8 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
+        let authenticator = Authenticator::new(client.clone(), options, &metrics);
+        let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-api")
             .worker_threads(options.threads.max(1))
@@ -120,7 +129,7 @@ impl Server {
             .build()
             .map_err(ServeError::Threads)?;
         let stop = CancellationToken::new();
-        let routers = Routers::new(&client, &metrics, options, &stop);
+        let routers = Routers::new(&client, authenticator, &metrics, options, &stop);
         let mut server = Server {
             runtime: OwnedRuntime::new(runtime),
             tasks: TaskTracker::new(),

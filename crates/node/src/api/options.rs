@@ -1,10 +1,12 @@
 //! The sockets and limits of a server.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_net::listener::Listener;
 
 use super::admission::RequestLimits;
+use super::auth::Jwt;
 
 /// How many files a node opens without clients, whatever the size of its state: 512 for the state,
 /// as many for one that replaces it, and the rest for the log, snapshots and peers. If a process
@@ -75,6 +77,12 @@ pub struct Options {
     pub allowed_hosts: Vec<String>,
     /// The origins whose web pages may use HTTP, such as `http://example.com:8080`. Empty: all.
     pub allowed_origins: Vec<String>,
+    /// The keys for JSON Web Tokens. `None`: logins get simple tokens.
+    pub jwt: Option<Jwt>,
+    /// Whether the common name in a client's certificate is its user, for gRPC without a token.
+    pub has_cert_users: bool,
+    /// The file to which all checks of permissions are appended.
+    pub audit_log: Option<PathBuf>,
 }
 
 impl Options {
@@ -138,6 +146,9 @@ impl Default for Options {
             has_gateway: true,
             allowed_hosts: vec![],
             allowed_origins: vec![],
+            jwt: None,
+            has_cert_users: false,
+            audit_log: None,
         }
     }
 }

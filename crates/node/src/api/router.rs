@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::middleware::from_fn_with_state;
 use http::{Request, Response, header};
 use proto::balsa::monitor::v1::monitor_server::MonitorServer;
+use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server::ClusterServer;
 use proto::etcdserverpb::kv_server::KvServer;
 use proto::etcdserverpb::lease_server::LeaseServer;
@@ -25,11 +26,12 @@ use tower_service::Service;
 
 use super::access::{self, Access};
 use super::admission::{Admission, RequestBody, RequestLimits};
+use super::auth::Authenticator;
 use super::go_grpc::unknown_method;
 use super::metrics::{Counted, Metrics};
 use super::options::Options;
 use super::service::{
-    ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
+    AuthService, ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
     MonitorService, WatchService,
 };
 use super::{gateway, pages, status};
@@ -53,6 +55,7 @@ impl Routers {
     /// The services end their long streams when `stop` is cancelled.
     pub fn new(
         client: &Client,
+        authenticator: Arc<Authenticator>,
         metrics: &Arc<Metrics>,
         options: &Options,
         stop: &CancellationToken,
@@ -61,6 +64,7 @@ impl Routers {
         let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
         let services = Services {
             router: Router::new(),
+            authenticator: Arc::clone(&authenticator),
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),
         };
@@ -84,12 +88,14 @@ impl Routers {
             .max_encoding_message_size(max_response_bytes);
         let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes);
+        let auth = AuthServer::new(AuthService::new(context.clone(), Arc::clone(&authenticator)))
+            .max_decoding_message_size(max_request_bytes);
         let monitor = MonitorServer::new(MonitorService::new(context))
             .max_decoding_message_size(max_request_bytes);
         // The services for operators have no limits, so they work however many clients there are.
         let services = services.add_bounded(kv, options.limits());
         let services = services.add_bounded(lease, options.limits());
-        let services = services.add(cluster).add(maintenance).add(monitor);
+        let services = services.add(auth).add(cluster).add(maintenance).add(monitor);
         // Watches have limits of their own; see `kv_statemachine::limits`. A request that
         // waits for a lock uses a watch.
         let services = services.add(watch).add(lock).add(election).add(health_service);
@@ -98,7 +104,12 @@ impl Routers {
         let grpc = grpc.fallback_service(fallback.clone());
         let mut http = pages::router(client.clone(), Arc::clone(metrics));
         if options.has_gateway {
-            http = http.merge(gateway::router(grpc.clone(), metrics.open_requests(), options));
+            http = http.merge(gateway::router(
+                grpc.clone(),
+                Some(authenticator),
+                metrics.open_requests(),
+                options,
+            ));
         }
         let access = Access {
             hosts: options.allowed_hosts.clone(),
@@ -121,21 +132,27 @@ impl Routers {
 /// Collects gRPC services, each at the path of its name.
 struct Services {
     router: Router,
+    authenticator: Arc<Authenticator>,
     metrics: Arc<Metrics>,
     message_bytes: usize,
 }
 
 impl Services {
     fn add<S: GrpcService>(self, service: S) -> Services {
-        let admission = Admission::new(service, self.message_bytes, self.metrics.client_bytes());
+        let admission = self.admission(service);
         self.route(admission)
     }
 
     /// Adds a service with limits on open requests.
     fn add_bounded<S: GrpcService>(self, service: S, limits: RequestLimits) -> Services {
-        let admission = Admission::new(service, self.message_bytes, self.metrics.client_bytes());
+        let admission = self.admission(service);
         let admission = admission.with_limits(self.metrics.open_requests(), limits);
         self.route(admission)
+    }
+
+    fn admission<S>(&self, service: S) -> Admission<S> {
+        let authenticator = Arc::clone(&self.authenticator);
+        Admission::new(service, authenticator, self.message_bytes, self.metrics.client_bytes())
     }
 
     fn route<S: GrpcService>(self, admission: Admission<S>) -> Services {
@@ -185,6 +202,7 @@ fn with_reflection(services: Services) -> Services {
             .with_service_name("etcdserverpb.Cluster")
             .with_service_name("etcdserverpb.Maintenance")
             .with_service_name("etcdserverpb.Watch")
+            .with_service_name("etcdserverpb.Auth")
             .with_service_name("v3lockpb.Lock")
             .with_service_name("v3electionpb.Election")
             .with_service_name("balsa.monitor.v1.Monitor")
@@ -193,9 +211,6 @@ fn with_reflection(services: Services) -> Services {
     let valid = "the descriptors were encoded when this was built";
     services.add(builder().build_v1().expect(valid)).add(builder().build_v1alpha().expect(valid))
 }
-
-/// The method for logins.
-const LOGIN: &str = "etcdserverpb.Auth/Authenticate";
 
 /// Answers all paths without a service or page: methods of etcd that are not implemented yet, and
 /// unknown paths. The answer is a gRPC status for gRPC requests, and HTTP 404 for others.
@@ -219,9 +234,6 @@ impl Fallback {
 
     fn refusal(&self, path: &str) -> Status {
         let name = path.strip_prefix('/').unwrap_or(path);
-        if name == LOGIN {
-            return status::no_auth();
-        }
         if self.metrics.methods().get(path).is_some() {
             return status::not_served(name);
         }
@@ -276,14 +288,6 @@ mod tests {
             assert_eq!(status.code(), tonic::Code::Unimplemented);
             assert_eq!(status.message(), message);
         }
-    }
-
-    #[test]
-    fn a_login_is_answered_that_there_are_no_users() {
-        let response = response_to("/etcdserverpb.Auth/Authenticate", "application/grpc");
-        let status = Status::from_header_map(response.headers()).expect("it has a status");
-        let expected = (tonic::Code::FailedPrecondition, status::no_auth().message().to_owned());
-        assert_eq!((status.code(), status.message().to_owned()), expected);
     }
 
     #[test]

@@ -4,11 +4,27 @@
 use kv_statemachine::KvError;
 use tonic::{Code, Status};
 
-use crate::{ChangeRefusal, Error};
+use crate::{AuthError, ChangeRefusal, Error};
 
 /// The status for an error.
 pub fn of_error(error: &Error) -> Status {
     Status::new(code(error), error.to_string())
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Status {
+        of_error(&error)
+    }
+}
+
+/// The status for an error of the services `Lock` and `Election`. The code is nearly always
+/// `Unknown`, as in etcd: its server executes these requests with a client of its own, which loses
+/// the codes.
+pub fn of_lock_error(error: &Error) -> Status {
+    match error {
+        Error::Stopped => of_error(error),
+        _ => Status::unknown(error.to_string()),
+    }
 }
 
 /// The status for an invalid request.
@@ -46,10 +62,9 @@ pub fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("the request was not sent whole in time; send it again")
 }
 
-/// The status for `Authenticate`: Balsa has no authentication. A client that gets this status
-/// continues without its user name and password.
-pub fn no_auth() -> Status {
-    Status::failed_precondition("etcdserver: authentication is not enabled")
+/// The status for a call that sends more than is allowed without a user.
+pub fn too_large_without_user() -> Status {
+    Status::unauthenticated("the request is too large for a client without a valid token")
 }
 
 /// The status for a method of etcd that is not implemented yet.
@@ -117,6 +132,31 @@ fn kv_code(error: KvError) -> Code {
         KvError::LeaseExists => Code::FailedPrecondition,
         KvError::NoSpace | KvError::TooManyWatchers => Code::ResourceExhausted,
         KvError::Corrupt => Code::DataLoss,
+        KvError::Auth(error) => auth_code(error),
+    }
+}
+
+fn auth_code(error: AuthError) -> Code {
+    match error {
+        AuthError::PermissionDenied => Code::PermissionDenied,
+        AuthError::InvalidToken => Code::Unauthenticated,
+        AuthError::EmptyUser
+        | AuthError::EmptyRole
+        | AuthError::OldRevision
+        | AuthError::LoginFailed
+        | AuthError::InvalidChange
+        | AuthError::PermissionNotGiven => Code::InvalidArgument,
+        AuthError::NotEnabled
+        | AuthError::NoRootUser
+        | AuthError::NoRootRole
+        | AuthError::UserExists
+        | AuthError::UserNotFound
+        | AuthError::RoleExists
+        | AuthError::RoleNotFound
+        | AuthError::RoleNotGranted
+        | AuthError::PermissionNotGranted => Code::FailedPrecondition,
+        // etcd has no code for them.
+        AuthError::NoPassword | AuthError::PasswordTooLong => Code::Unknown,
     }
 }
 

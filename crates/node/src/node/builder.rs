@@ -16,6 +16,7 @@ use raft_net::{Identity, InvalidAddress, PeerAddress, Transport};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
 use tokio::runtime::Handle;
 
+use super::auth::AuthSettings;
 use super::change_rules::ChangePolicy;
 use super::client::ClientLimits;
 use super::corruption::CorruptionChecks;
@@ -92,6 +93,7 @@ pub struct KvSettings {
     pub(super) client_urls: Vec<String>,
     pub(super) quota: Option<u64>,
     pub(super) auto_compaction: Option<AutoCompaction>,
+    pub(super) auth: AuthSettings,
     pub(super) corruption_checks: CorruptionChecks,
     pub(super) disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
     pub(super) in_memory: bool,
@@ -456,6 +458,12 @@ impl NodeBuilder {
     /// The setting of the leader applies, so give all members the same.
     pub fn auto_compaction(mut self, setting: Option<AutoCompaction>) -> NodeBuilder {
         self.special.auto_compaction = setting;
+        self
+    }
+
+    /// The settings of passwords and tokens. [`Client`](super::Client) manages users and roles.
+    pub fn auth(mut self, settings: AuthSettings) -> NodeBuilder {
+        self.special.auth = settings;
         self
     }
 

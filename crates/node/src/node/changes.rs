@@ -17,6 +17,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Caller, Need};
 use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Refusal, RoleName, Status, Step};
 use raft_net::grpc::{ChangeCall, ask_change};
 use raft_net::{
@@ -96,6 +97,7 @@ impl Client {
     /// [`Error::NotLeader`], [`Error::BadTransferee`], [`Error::TransferTimedOut`]; see
     /// [`Error`].
     pub async fn move_leader(&self, to: NodeId) -> Result<(), Error> {
+        self.authorize_root(&format!("make {to:x} the leader")).await?;
         let status = self.inner.replica.status();
         if status.role != RoleName::Leader {
             return Err(Error::NotLeader);
@@ -128,6 +130,19 @@ impl Client {
     }
 
     async fn change(&self, change: MemberChange) -> Result<Changed, Error> {
+        let detail = match &change {
+            MemberChange::Add { peer_urls, .. } => format!("member at {}", peer_urls.join(",")),
+            MemberChange::Update { id, peer_urls } => {
+                format!("member {id:x} at {}", peer_urls.join(","))
+            }
+            MemberChange::Remove(id) | MemberChange::Promote(id) => format!("member {id:x}"),
+        };
+        // The leader does not check the caller again. So this node must know all changes of users,
+        // even if it has no leader yet, or authentication seems to be disabled.
+        if self.identity.caller != Caller::Node {
+            self.ready().await?;
+        }
+        self.authorize(&[Need::Root], &detail).await?;
         let changed = self.inner.handle.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Refused(refusal) => Error::Members(refusal),
@@ -297,7 +312,7 @@ impl<R> NodeMemberService<R> {
     /// The client of a node that has a key-value store.
     fn client(&self) -> Option<Client> {
         let inner = self.0.upgrade()?.client.get()?.upgrade()?;
-        Some(Client { inner })
+        Some(Client::of_node(inner))
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   put ─▶ prepare_write ─▶ execute_write ─▶ NodeHandle::write ─▶ ReplicaHandle::write
-//!          measures what    checks alarms,   retries while there
-//!          may cost much    size and space   is no leader
+//!          authorizes and   checks alarms,   retries while there
+//!          measures it      size and space   is no leader
 //! ```
 //!
 //! Reads, transactions and deletions have two steps, so that a server can limit how many large
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, Caller, Need, needs_of_txn};
 use kv_statemachine::limits::MAX_ALARMS;
 use kv_statemachine::watch::WatchCounts;
 use kv_statemachine::{
@@ -34,6 +35,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::auth::{Identity, NodeAuth};
 use super::error::Error;
 use super::handle::{MemberRecords, NodeHandle};
 use super::leases::{LeaseCounts, Leases};
@@ -142,6 +144,14 @@ impl NodeStatus {
 #[derive(Clone)]
 pub struct Client {
     pub(super) inner: Arc<Inner>,
+    pub(super) identity: Arc<Identity>,
+}
+
+impl Client {
+    /// The client of the node itself, which may do everything.
+    pub(super) fn of_node(inner: Arc<Inner>) -> Client {
+        Client { inner, identity: Arc::new(Identity::of(Caller::Node)) }
+    }
 }
 
 pub(super) struct Inner {
@@ -159,6 +169,8 @@ pub(super) struct Inner {
     pub defragmenting: Arc<tokio::sync::Mutex<()>>,
     /// Measures the time of leases.
     pub leases: Leases,
+    /// Passwords and tokens.
+    pub auth: NodeAuth,
     /// The runtime for background tasks.
     pub runtime: Handle,
     /// The threads for slow reads.
@@ -347,7 +359,8 @@ impl Client {
         if txn.read_size == ReadSize::LargeReadOnly
             && let Operation::Txn(request) = txn.operation
         {
-            return self.read_latest(permit, move |view| Ok(view.txn(&request)?)).await;
+            let needs = needs_of_txn(&request);
+            return self.read_authorized(needs, permit, move |view| Ok(view.txn(&request)?)).await;
         }
         match self.execute_write(txn).await? {
             Response::Txn(response) => Ok((response, permit)),
@@ -363,6 +376,7 @@ impl Client {
     /// cost too much or have too large an answer is refused here. In the log it would be too late:
     /// every replica would read as much just to refuse it.
     async fn prepare_write(&self, operation: Operation) -> Result<PreparedOperation, Error> {
+        self.authorize_write(&operation).await?;
         if !self.inner.reader.must_measure(&operation) {
             let read_size = ReadSize::Small;
             return Ok(PreparedOperation { operation, rewritten_bytes: 0, read_size });
@@ -411,12 +425,16 @@ impl Client {
             let deleted = self.inner.reader.view().deletion_bytes(&operation);
             self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
         }
-        let payload = codec::encode(&operation);
+        let payload = codec::encode_as(&self.identity.caller, &operation);
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
         }
         self.inner.space.admit_put(cost)?;
-        match self.inner.handle.write(codec::FORMAT, payload).await?.outcome? {
+        let outcome = self.inner.handle.write(codec::FORMAT, payload).await?.outcome;
+        match outcome
+            .map_err(Error::from)
+            .inspect_err(|error| self.record_refusal(&operation, error))?
+        {
             Response::TooLarge { revision } => Err(Error::AnswerTooLarge { revision }),
             response => Ok(response),
         }
@@ -455,6 +473,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        self.authorize_root("").await?;
         self.hash_view(self.inner.reader.view(), revision).await
     }
 
@@ -479,6 +498,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn state_hash(&self) -> Result<(Index, StateHash), Error> {
+        self.authorize_root("").await?;
         let view = self.inner.reader.view();
         self.read(view, |view| {
             let hash = view.state_hash().map_err(|error| Error::Storage(error.to_string()))?;
@@ -495,6 +515,7 @@ impl Client {
     ) -> Result<PreparedRange, Error> {
         check_range(&request)?;
         let view = self.view(consistency).await?;
+        self.authorize_on(&view, &[Need::Keys(Access::Read, request.range.clone())])?;
         let answer = if request.range.is_single() && request.revision <= 0 {
             Some(view.range(&request)?)
         } else {
@@ -515,16 +536,31 @@ impl Client {
         let PreparedRange { request, answer } = range;
         match answer {
             Some(answer) => Ok((answer, permit)),
-            None => self.read_latest(permit, move |view| Ok(view.range(&request)?)).await,
+            None => {
+                let needs = vec![Need::Keys(Access::Read, request.range.clone())];
+                self.read_authorized(needs, permit, move |view| Ok(view.range(&request)?)).await
+            }
         }
     }
 
     /// Returns the state for a read. A linearizable read waits for the read index first.
-    async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
+    pub(super) async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
         if consistency == Consistency::Linearizable {
             self.inner.handle.read_index().await?;
         }
         Ok(self.inner.reader.view())
+    }
+
+    /// As [`Client::read_latest`], if the caller has what the read needs in that state.
+    pub(super) async fn read_authorized<T: Send + 'static>(
+        &self,
+        needs: Vec<Need>,
+        permit: Permit,
+        read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
+    ) -> Result<(T, Permit), Error> {
+        let client = self.clone();
+        let read = move |view: &KvView| client.authorize_on(view, &needs).and_then(|()| read(view));
+        self.read_latest(permit, read).await
     }
 
     /// Reads the latest state on a thread for slow reads. The thread holds the permit until it
@@ -637,7 +673,7 @@ impl Client {
     /// Sets how this node encodes its status for other members. Only the first call has an effect.
     pub(crate) fn report_status(&self, encode: impl Fn(&Client) -> Bytes + Send + Sync + 'static) {
         let inner = Arc::downgrade(&self.inner);
-        let encode = move || Some(encode(&Client { inner: inner.upgrade()? }));
+        let encode = move || Some(encode(&Client::of_node(inner.upgrade()?)));
         // An error means that it is set already.
         let _ = self.inner.handle.status.set(Box::new(encode));
     }

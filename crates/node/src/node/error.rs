@@ -1,5 +1,6 @@
 //! The errors of a [`Client`](super::Client).
 
+use kv_statemachine::auth::AuthError;
 use kv_statemachine::{KvError, ReadError};
 use raft_net::ChangeRefusal;
 
@@ -71,6 +72,22 @@ pub enum Error {
     /// A read from the disk failed.
     #[error("{0}")]
     Storage(String),
+}
+
+impl Error {
+    /// The reason, if the caller or a change of users was refused.
+    pub fn auth(&self) -> Option<AuthError> {
+        match self {
+            Error::Request(KvError::Auth(error)) => Some(*error),
+            _ => None,
+        }
+    }
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Error {
+        Error::Request(error.into())
+    }
 }
 
 impl From<ReadError> for Error {

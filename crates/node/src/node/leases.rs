@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, Need};
 use kv_statemachine::background::leases::{LeaseAnswer, LeaseKeeper, LeaseTiming};
 use kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
@@ -164,6 +165,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
+        self.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
         Ok(self.ask_about_lease(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
     }
 
@@ -173,6 +175,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>, Error> {
+        self.authorize(&[], "").await?;
         self.ask_about_lease(LeaseRequest { lease, renews: false }).await
     }
 
@@ -200,7 +203,7 @@ impl Client {
         let read = |view: &kv_statemachine::KvView| {
             view.leases().map(|lease| Ok(lease.map_err(storage_error)?.id)).collect()
         };
-        self.read_latest(permit, read).await
+        self.read_authorized(vec![Need::AllLeaseKeys], permit, read).await
     }
 
     /// The keys of a lease in the state of this node.
@@ -214,7 +217,7 @@ impl Client {
             Ok(Some(_)) => view.lease_keys(lease).map(Some).map_err(storage_error),
             Err(error) => Err(storage_error(error)),
         };
-        self.read_latest(permit, read).await
+        self.read_authorized(vec![Need::LeaseKeys(Access::Read, lease)], permit, read).await
     }
 
     /// The election timeout of the node.

@@ -6,6 +6,8 @@
 //!
 //! To follow one write, begin in `client.rs`. To follow a start, begin with `start` below.
 
+#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server uses tokens"))]
+mod auth;
 mod builder;
 mod change_rules;
 mod changes;
@@ -53,6 +55,7 @@ use tokio_util::sync::CancellationToken;
 use crate::replica::Ending;
 use crate::runtime::NodeRuntime;
 
+pub use auth::AuthSettings;
 pub use builder::{KvSettings, NodeBuilder, StartError, TransportFactory};
 pub use change_rules::ChangePolicy;
 pub use client::{Client, ClientLimits, Consistency, Header, NodeStatus};
@@ -70,11 +73,13 @@ pub use space::{DiskReserve, DiskSpaceSource};
 pub use watch::Watch;
 
 #[cfg(feature = "server")]
+pub(crate) use auth::{Auditor, Identity, network};
+#[cfg(feature = "server")]
 pub(crate) use client::ReadSize;
 #[cfg(feature = "server")]
 pub(crate) use locks::{LockKey, keys_below};
 #[cfg(feature = "server")]
-pub(crate) use watch::NodeWatchStream;
+pub(crate) use watch::{NodeWatchStream, StreamItem};
 
 use builder::{LogLocation, Settings};
 use folder::Owner;
@@ -112,7 +117,7 @@ impl Node {
         NodeBuilder::default()
     }
 
-    /// A client of this node.
+    /// A client of this node. It may do everything, also while authentication is enabled.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
@@ -201,27 +206,26 @@ async fn start(builder: NodeBuilder) -> Result<Node, StartError> {
     let ended = async move { drop(ended.await) };
     let read_threads = running.runtime.read_threads();
     watch::distribute_changes(reader.clone(), stopping.clone(), ended, &runtime, &read_threads);
-    let client = Client {
-        inner: Arc::new(client::Inner {
-            handle: Arc::clone(&running.handle),
-            replica: running.replica.handle(),
-            reader,
-            store: state,
-            member: running.handle.member,
-            limits,
-            quota: kv_settings.quota,
-            space: SpaceLimiter::new(),
-            defragmenting: Arc::default(),
-            leases,
-            runtime: runtime.clone(),
-            read_threads,
-            measure_permits: Arc::new(Semaphore::new(client::MEASURED_AT_A_TIME)),
-            rewrite_permits: Arc::new(Semaphore::new(MAX_REWRITTEN_BYTES as usize)),
-            history_permits: Arc::new(Semaphore::new(watch::HISTORY_READERS)),
-            hash_permits: Arc::new(Semaphore::new(client::HASHED_AT_A_TIME)),
-            stopping,
-        }),
-    };
+    let client = Client::of_node(Arc::new(client::Inner {
+        auth: auth::NodeAuth::new(kv_settings.auth, &reader),
+        handle: Arc::clone(&running.handle),
+        replica: running.replica.handle(),
+        reader,
+        store: state,
+        member: running.handle.member,
+        limits,
+        quota: kv_settings.quota,
+        space: SpaceLimiter::new(),
+        defragmenting: Arc::default(),
+        leases,
+        runtime: runtime.clone(),
+        read_threads,
+        measure_permits: Arc::new(Semaphore::new(client::MEASURED_AT_A_TIME)),
+        rewrite_permits: Arc::new(Semaphore::new(MAX_REWRITTEN_BYTES as usize)),
+        history_permits: Arc::new(Semaphore::new(watch::HISTORY_READERS)),
+        hash_permits: Arc::new(Semaphore::new(client::HASHED_AT_A_TIME)),
+        stopping,
+    }));
     let is_new = running.handle.client.set(Arc::downgrade(&client.inner)).is_ok();
     assert!(is_new, "a node starts once");
     leases::run(&client, lease_requests);
@@ -300,6 +304,8 @@ async fn publish(client: Client, attributes: MemberAttributes) {
             }
         }
     }
+    // All entries from before the start are applied now.
+    client.inner.auth.tokens.start();
     tracing::info!(name = attributes.name, "name and client URLs are published");
 }
 

@@ -11,9 +11,11 @@ use std::time::Duration;
 use std::{thread, vec};
 
 use futures_core::Stream;
+use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
 use kv_statemachine::watch::{Event, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
 use kv_statemachine::{KvError, KvReader};
 use tokio::runtime::Handle;
+use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,9 +32,10 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
-/// It returns each change once, in order. It continues until the node stops or the changes that it
-/// needs are compacted; then it returns the error, and ends. A watch that is read slowly delays
-/// nothing else. If it needs older changes, it reads them from the store.
+/// It returns each change once, in order. It continues until the node stops, the changes that it
+/// needs are compacted, or its user loses the permission; then it returns the error, and ends. A
+/// watch that is read slowly delays nothing else. If it needs older changes, it reads them from the
+/// store.
 ///
 /// To continue on another node, first read all events of the last revision here, since one revision
 /// can have several. Then start there at the revision after it.
@@ -58,10 +61,11 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the range is empty, the revision is negative, or there are too many watches.
+    /// If the range is empty or not permitted, the revision is negative, or there are too many
+    /// watches.
     pub fn watch(&self, request: impl Into<WatchRequest>) -> Result<Watch, Error> {
         let mut stream = self.watch_stream();
-        stream.watchers.add(0, request.into())?;
+        stream.add(0, request.into())?;
         Ok(Watch { stream, events: Vec::new().into_iter(), has_ended: false })
     }
 
@@ -70,9 +74,16 @@ impl Client {
         NodeWatchStream {
             watchers: WatchStream::new(self.inner.reader.clone()),
             reading: None,
+            auth_changed: self.auth_changed(),
+            checked: self.auth_status(),
+            denied: Vec::new(),
             stopping: Box::pin(self.inner.stopping.clone().cancelled_owned()),
             client: self.clone(),
         }
+    }
+
+    fn auth_changed(&self) -> Pin<Box<OwnedNotified>> {
+        Box::pin(Arc::clone(&self.inner.auth.changed).notified_owned())
     }
 }
 
@@ -95,12 +106,13 @@ impl Stream for Watch {
                 return Poll::Ready(Some(Ok(event)));
             }
             let error = match ready!(self.stream.poll(context)) {
-                Ok(WatchUpdate::Events { events, .. }) => {
+                Ok(StreamItem::Update(WatchUpdate::Events { events, .. })) => {
                     self.events = events.into_iter();
                     continue;
                 }
-                Ok(WatchUpdate::Progress { .. }) => continue,
-                Ok(WatchUpdate::Compacted { .. }) => KvError::Compacted.into(),
+                Ok(StreamItem::Update(WatchUpdate::Progress { .. })) => continue,
+                Ok(StreamItem::Update(WatchUpdate::Compacted { .. })) => KvError::Compacted.into(),
+                Ok(StreamItem::Denied { .. }) => AuthError::PermissionDenied.into(),
                 Err(error) => error,
             };
             self.has_ended = true;
@@ -110,23 +122,91 @@ impl Stream for Watch {
     }
 }
 
-/// A [`WatchStream`] that reads older changes when it needs them.
+/// A [`WatchStream`] that reads older changes when it needs them, and checks permissions.
 pub(crate) struct NodeWatchStream {
     pub watchers: WatchStream,
     /// The task that reads older changes, while there is one.
     reading: Option<AbortOnDropHandle<Result<(), Error>>>,
     /// Ready when the node stops.
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Ready when users or roles have changed.
+    auth_changed: Pin<Box<OwnedNotified>>,
+    /// The status of authentication at which all watchers were last checked.
+    checked: AuthStatus,
+    /// The watchers that have lost their permission, until that is returned.
+    denied: Vec<i64>,
     client: Client,
 }
 
+/// What a [`NodeWatchStream`] returns.
+pub(crate) enum StreamItem {
+    Update(WatchUpdate),
+    /// The watcher has ended, because its user may no longer read its keys.
+    Denied {
+        watcher: i64,
+    },
+}
+
 impl NodeWatchStream {
-    /// The next update.
+    /// As [`WatchStream::add`], if the client may read the keys.
+    pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
+        let need = Need::Keys(Access::Read, request.range.clone());
+        self.client.authorize_on(&self.client.inner.reader.view(), &[need])?;
+        Ok(self.watchers.add(id, request)?)
+    }
+
+    /// The next item.
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`], or if the disk fails.
-    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchUpdate, Error>> {
+    /// [`Error::Stopped`], an [`AuthError`] if the client must log in again, or if the disk fails.
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<StreamItem, Error>> {
+        loop {
+            if let Some(watcher) = self.denied.pop() {
+                return Poll::Ready(Ok(StreamItem::Denied { watcher }));
+            }
+            let update = self.poll_update(context)?;
+            while update.is_pending() && self.auth_changed.as_mut().poll(context).is_ready() {
+                self.auth_changed = self.client.auth_changed();
+            }
+            // This comes after the update was taken, so it sees each withdrawal of a permission
+            // that is before the update's events in the log.
+            self.end_denied_watchers()?;
+            match update {
+                Poll::Ready(
+                    WatchUpdate::Events { watcher, .. }
+                    | WatchUpdate::Progress { watcher: Some(watcher), .. },
+                ) if self.denied.contains(&watcher) => {}
+                Poll::Pending if !self.denied.is_empty() => {}
+                update => return update.map(|update| Ok(StreamItem::Update(update))),
+            }
+        }
+    }
+
+    /// Checks all watchers again, if users or roles have changed.
+    fn end_denied_watchers(&mut self) -> Result<(), Error> {
+        if self.client.auth_status() == self.checked {
+            return Ok(());
+        }
+        let view = self.client.inner.reader.view();
+        for (watcher, range) in self.watchers.ranges() {
+            let needs = [Need::Keys(Access::Read, range.clone())];
+            let Err(error) = view.authorize(&self.client.identity.caller, &needs) else { continue };
+            match self.client.recorded(&needs, "", Err(error.into())) {
+                Err(error) if error.auth() == Some(AuthError::PermissionDenied) => {
+                    self.denied.push(watcher)
+                }
+                ended => return ended,
+            }
+        }
+        for watcher in &self.denied {
+            self.watchers.remove(*watcher);
+        }
+        self.checked = view.auth().status();
+        Ok(())
+    }
+
+    fn poll_update(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchUpdate, Error>> {
         if self.stopping.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(Error::Stopped));
         }

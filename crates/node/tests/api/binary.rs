@@ -34,7 +34,7 @@ fn invalid_flags_are_reported_in_one_line() {
         (&["--name"], 2, "flag needs an argument: -name"),
         (&["--election-timeout", "100"], 1, "--election-timeout \"100\": it must be 5 times"),
         (&["--cert-file", "a.pem"], 1, "--cert-file and --key-file must both be set"),
-        (&["--auth-token=jwt,pub-key=a"], 1, "users and roles are not built yet"),
+        (&["--auth-token=jwt,pub-key=a"], 1, "a: No such file"),
         (&["--listen-peer-urls", "https://127.0.0.1:1"], 1, "it needs --peer-cert-file"),
         (&["--initial-cluster", "a=http://127.0.0.1:1"], 1, "does not have the member"),
         (&["--config-file", "/nowhere/a.yaml"], 1, "cannot read /nowhere/a.yaml"),

@@ -3,6 +3,7 @@
 mod binary;
 mod dev_command;
 mod elections;
+mod fuzz;
 mod gateway;
 mod grpc;
 mod http;

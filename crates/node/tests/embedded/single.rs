@@ -5,8 +5,9 @@ use std::time::Duration;
 use balsa::replica::Ending;
 // All types that a user needs must be exported by `balsa`.
 use balsa::{
-    AutoCompaction, Client, Compare, CompareOperand, CompareResult, Consistency, Error, KeyRange,
-    KvError, Limits, Node, PutRequest, RangeRequest, RequestOp, StartError, TxnRequest,
+    Access, AuthError, AuthSettings, AutoCompaction, Client, Compare, CompareOperand,
+    CompareResult, Consistency, Error, KeyRange, KvError, Limits, Node, PutRequest, RangeRequest,
+    RequestOp, StartError, TxnRequest,
 };
 use tempfile::TempDir;
 
@@ -205,4 +206,34 @@ async fn old_revisions_are_compacted_automatically() {
     .await;
     assert_eq!(read_at(last).await.map(|read| read.kvs.len()), Ok(1));
     node.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> Result<(), Error> {
+    let folder = tempfile::tempdir().expect("a folder");
+    let settings = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
+    let node = Node::builder().data_dir(folder.path()).auth(settings).start().await;
+    let node = node.expect("it starts");
+    let client = node.client();
+    for name in ["root", "jobs"] {
+        client.add_user(name, Some("pw")).await?;
+        client.add_role(name).await?;
+        client.grant_role(name, name).await?;
+    }
+    client.grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
+    client.enable_auth().await?;
+    let too_long = client.change_password("jobs", &"x".repeat(73)).await;
+    assert_eq!(too_long, Err(AuthError::PasswordTooLong.into()));
+
+    let worker = client.login("jobs", "pw").await?;
+    worker.put("jobs/1", "done").await?;
+    let denied = Some(AuthError::PermissionDenied.into());
+    assert_eq!(worker.get("other").await.err(), denied);
+    assert_eq!(worker.as_user("root").await.err(), denied);
+    assert_eq!(worker.member_add(["http://a:1"], true).await.err(), denied);
+    client.change_password("jobs", "new").await?;
+    assert_eq!(worker.get("jobs/1").await, Err(AuthError::OldRevision.into()));
+    assert!(client.as_user("jobs").await?.get("jobs/1").await?.is_some());
+    node.stop().await;
+    Ok(())
 }

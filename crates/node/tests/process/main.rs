@@ -12,6 +12,7 @@
 //! PROCESS_TESTS_ON=/path/to/etcd cargo test --release --package balsa-node --test process
 //! ```
 
+mod auth;
 mod basics;
 mod broken_streams;
 mod catch_up;

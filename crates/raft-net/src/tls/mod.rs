@@ -280,6 +280,13 @@ impl ServerStream {
         self.stream.get_ref().0
     }
 
+    /// The common name in the client's certificate. Clients are asked for a certificate only if
+    /// there is a CA to verify it.
+    pub fn common_name(&self) -> Option<String> {
+        let cert = verify::parse(self.stream.get_ref().1.peer_certificates()?.first()?).ok()?;
+        verify::common_name(&cert).filter(|name| !name.is_empty()).map(str::to_owned)
+    }
+
     /// Waits until the client sends data; `false` if it disconnects instead.
     pub(crate) async fn has_data(&mut self) -> bool {
         self.stream.fill_buf().await.is_ok_and(|data| !data.is_empty())

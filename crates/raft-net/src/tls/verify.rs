@@ -157,9 +157,7 @@ impl Verifier {
         if is_revoked {
             return Err(CertificateError::Revoked.into());
         }
-        // As in Go, the last one counts if there are several.
-        let common_name = parsed.subject().iter_common_name().last();
-        let common_name = common_name.and_then(|name| name.as_str().ok());
+        let common_name = common_name(&parsed);
         let (names, hosts) = (&self.config.allowed_common_names, &self.config.allowed_hostnames);
         let has_name = names.is_empty() || names.iter().any(|name| common_name == Some(name));
         let has_host = hosts.is_empty() || hosts.iter().any(|host| is_valid_for(cert, host));
@@ -342,9 +340,14 @@ pub(super) fn subject(cert: &CertificateDer<'_>) -> String {
     parse(cert).map(|cert| cert.subject().to_string()).unwrap_or_default()
 }
 
-fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
+pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
     let (_, parsed) = parse_x509_certificate(cert).map_err(|_| CertificateError::BadEncoding)?;
     Ok(parsed)
+}
+
+/// As in Go, the last one counts if there are several.
+pub(super) fn common_name<'a>(cert: &'a X509Certificate<'_>) -> Option<&'a str> {
+    cert.subject().iter_common_name().last()?.as_str().ok()
 }
 
 /// Whether a certificate has a host name or an IP address, perhaps by a wildcard.

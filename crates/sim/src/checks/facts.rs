@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_statemachine::model::Model;
+use kv_statemachine::model::{Model, Users};
 use kv_statemachine::watch::{Event, WatchRequest};
 use kv_statemachine::{KvError, Response, StateHash, codec};
 use raft_core::safety::Committed;
@@ -178,6 +178,8 @@ pub struct Known {
     pub model: Model,
     /// The right result of each command among them, by the model.
     pub outcomes: BTreeMap<Index, Result<Response, KvError>>,
+    /// The users of the model after each entry that may have changed them.
+    pub users: BTreeMap<Index, Users>,
     /// The entry of each write with a tag.
     pub writes: BTreeMap<Tag, Applied>,
     /// What is certainly on each node's disk.
@@ -305,8 +307,12 @@ impl Known {
         if entry.kind != EntryKind::COMMAND {
             return;
         }
-        if let Ok(Ok(operation)) = codec::decode(entry) {
-            self.outcomes.insert(entry.index, self.model.apply(&operation, entry.position()));
+        if let Ok(Ok((caller, operation))) = codec::decode(entry) {
+            let outcome = self.model.apply_as(&caller, &operation, entry.position());
+            if outcome == Ok(Response::Auth) {
+                self.users.insert(entry.index, self.model.users().clone());
+            }
+            self.outcomes.insert(entry.index, outcome);
             if let Some(tag) = tag_of(&operation) {
                 let applied = Applied { index: entry.index, times: 0 };
                 self.writes.entry(tag).or_insert(applied).times += 1;

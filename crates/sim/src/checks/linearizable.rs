@@ -129,7 +129,11 @@ impl LinearizableKeys {
         let ended = match outcome {
             Outcome::Written(..) | Outcome::Read(Ok(_)) => Some(self.time),
             Outcome::Unknown => None,
-            Outcome::NotWritten | Outcome::NotRead | Outcome::Read(Err(_)) | Outcome::Lease(_) => {
+            Outcome::NotWritten
+            | Outcome::NotRead
+            | Outcome::Read(Err(_))
+            | Outcome::Lease(_)
+            | Outcome::Checked(..) => {
                 return;
             }
         };
@@ -192,7 +196,9 @@ fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
             | Write::GrantLease(_)
             | Write::RevokeLease { .. }
             | Write::RenewLease { .. }
-            | Write::LeaseTime(_),
+            | Write::LeaseTime(_)
+            | Write::Auth(_)
+            | Write::Login { .. },
             _,
         ) => Vec::new(),
     }

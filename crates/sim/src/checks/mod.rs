@@ -22,6 +22,7 @@ mod logs;
 mod memberships;
 mod mvcc;
 mod operators;
+mod permissions;
 mod states;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -84,6 +85,7 @@ pub(crate) mod property {
         "leadership transfers reported as done made the node a leader (thesis, section 3.10)";
     pub const VOTELESS_LEADERS: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
+    pub const PERMITTED: &str = "users do and read only what is permitted at that place in the log";
     pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
 
@@ -130,6 +132,7 @@ impl Default for Checks {
         let invariants: Vec<(&'static str, Box<dyn Invariant>)> = vec![
             (property::DISK_KEEPS, Box::new(disks::disk_keeps)),
             (property::ELECTION_SAFETY, Box::new(elections::ElectionSafety::default())),
+            (property::PERMITTED, Box::new(permissions::permitted)),
             (property::ONE_VOTE, Box::new(elections::OneVote::default())),
             (property::DURABLE_PROMISES, Box::new(disks::durable_promises)),
             (property::KEPT_PROMISES, Box::new(disks::KeptPromises::default())),
@@ -230,6 +233,7 @@ fn revision_of(outcome: &Outcome) -> Option<i64> {
         | Outcome::NotWritten
         | Outcome::Unknown
         | Outcome::NotRead
-        | Outcome::Lease(_) => None,
+        | Outcome::Lease(_)
+        | Outcome::Checked(..) => None,
     }
 }

@@ -90,6 +90,7 @@ impl Mvcc {
                 Operation::Compact(_) | Operation::Alarm(_) | Operation::SetMemberAttributes { .. },
                 Response::Compact(_) | Response::Alarm(_) | Response::MemberAttributes,
             )
+            | (Operation::Auth(_), Response::Auth)
             | (Operation::GrantLease(_), Response::GrantLease(_))
             | (Operation::RevokeLease { .. }, Response::RevokeLease { .. })
             | (Operation::RenewLease { .. }, Response::RenewLease)
@@ -188,7 +189,9 @@ fn new_revision(response: &Response) -> Option<i64> {
         | Response::MemberAttributes
         | Response::Alarm(_)
         | Response::GrantLease(_)
-        | Response::RenewLease => false,
+        | Response::RenewLease
+        | Response::Auth
+        | Response::Login(_) => false,
     };
     response.revision().filter(|_| is_new)
 }

@@ -191,6 +191,9 @@ pub const ALL: &[Mutation] = &[
     store(Store::RemovesUnreadHistory, property::WATCH_COMPACTED),
     store(Store::ProgressBeforeEvents, property::WATCH_PROGRESS),
     store(Store::ProgressGoesBack, property::WATCHED_EVENTS),
+    store(Store::ChecksOnlyBeforeProposing, property::PERMITTED),
+    store(Store::ChecksOnlyOuterTxn, property::PERMITTED),
+    store(Store::AcceptsOldAuthRevision, property::PERMITTED),
 ];
 
 /// Properties that [`ALL`] does not name, each with a bug that it finds.

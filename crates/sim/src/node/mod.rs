@@ -24,6 +24,7 @@ use balsa::driver::queues::Notice;
 use balsa::driver::recovery::Stores;
 use balsa::driver::request::{Answer, CallId, RequestBody};
 use balsa::driver::{Driver, DriverConfig, OpenError};
+use kv_statemachine::auth::{Access, Caller, Need, needs};
 use kv_statemachine::background::leases::{LeaseAnswer, LeaseCall, LeaseKeeper, LeaseTiming};
 use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm, SpaceUsage};
 use kv_statemachine::watch::WatchConfig;
@@ -55,6 +56,8 @@ pub struct ProcessConfig {
     pub driver: DriverConfig,
     /// The snapshot that a new node starts from.
     pub bootstrap: SnapshotMeta,
+    /// The caller of all writes that name none.
+    pub caller: Caller,
     /// How the time of leases is measured.
     pub lease_timing: LeaseTiming,
     /// The limits of watches. `None`: the default.
@@ -83,6 +86,7 @@ pub struct Process {
     /// The thread that gives changes to watches.
     pub(crate) watches: WatchThread,
     reader: KvReader,
+    caller: Caller,
     observations: Observations,
     storage_id: u64,
     calls: BTreeMap<CallId, Call>,
@@ -151,9 +155,25 @@ impl Process {
     pub fn submit(&mut self, op: OpId, request: &Request, now: Time, deadline: Time) {
         let (call, body, refused) = match request {
             Request::Write(operation) => {
-                let payload = codec::encode(operation);
+                let payload = codec::encode_as(&self.caller, operation);
                 let body = RequestBody::Write { format: codec::FORMAT, payload };
                 (Call::Write(op), body, Outcome::NotWritten)
+            }
+            Request::WriteAs(caller, operation) => {
+                // As on a real node, only a write that is permitted now is proposed.
+                if let refused @ Outcome::Checked(_, Err(_)) = self.check(caller, &needs(operation))
+                {
+                    self.immediate_outcomes.push((op, refused));
+                    return;
+                }
+                let payload = codec::encode_as(caller, operation);
+                let body = RequestBody::Write { format: codec::FORMAT, payload };
+                (Call::Write(op), body, Outcome::NotWritten)
+            }
+            Request::ReadAs(caller, range) => {
+                let outcome = self.check(caller, &[Need::Keys(Access::Read, range.clone())]);
+                self.immediate_outcomes.push((op, outcome));
+                return;
             }
             Request::Read(range) => {
                 (Call::Read(op, range.clone()), RequestBody::Read, Outcome::NotRead)
@@ -215,7 +235,10 @@ impl Process {
             Ok(LeaseAnswer::NotFound) => LeaseOutcome::NotFound,
             Ok(LeaseAnswer::Propose(lease)) => {
                 let (id, granted_at) = (lease.id, lease.granted_at);
-                let payload = codec::encode(&Operation::RenewLease { lease: id, granted_at });
+                let payload = codec::encode_as(
+                    &self.caller,
+                    &Operation::RenewLease { lease: id, granted_at },
+                );
                 let body = RequestBody::Write { format: codec::FORMAT, payload };
                 let deadline = now.after(self.lease_timeout);
                 if self.call(Call::RenewByLog(op, lease, call), body, deadline) {
@@ -335,6 +358,15 @@ impl Process {
         output
     }
 
+    fn check(&self, caller: &Caller, needs: &[Need]) -> Outcome {
+        let view = self.view();
+        match view.authorize(caller, needs) {
+            Ok(()) => Outcome::Checked(view.applied().index, Ok(())),
+            Err(ReadError::Request(error)) => Outcome::Checked(view.applied().index, Err(error)),
+            Err(_) => Outcome::NotRead,
+        }
+    }
+
     fn read(&self, range: &RangeRequest) -> Outcome {
         match self.view().range(range) {
             Ok(found) => Outcome::Read(Ok(found)),
@@ -403,6 +435,7 @@ fn open(
         driver,
         watches: WatchThread::new(reader.clone()),
         reader,
+        caller: config.caller.clone(),
         observations: observations.clone(),
         storage_id,
         calls: BTreeMap::new(),

@@ -111,7 +111,7 @@ impl World {
         let op = OpId(self.clients.sent);
         let tag = match &request {
             Request::Write(operation) => tag_of(operation),
-            Request::Read(_) | Request::LocalRead(_) | Request::RenewLease(_) => None,
+            _ => None,
         };
         self.observe(&Fact::Invoked { op, tag })?;
         self.counts.add(Counter::Operation);
@@ -209,6 +209,16 @@ impl World {
             node.last_status.as_deref().is_some_and(|status| status.role == RoleName::Leader)
         });
         match outcome {
+            Outcome::Written(_, Err(KvError::Auth(_)))
+                if matches!(request, Request::WriteAs(..)) =>
+            {
+                self.counts.add(Counter::UserRefusedInLog)
+            }
+            Outcome::Written(..) if matches!(request, Request::WriteAs(..)) => {
+                self.counts.add(Counter::UserPermitted)
+            }
+            Outcome::Checked(_, Ok(())) => self.counts.add(Counter::UserPermitted),
+            Outcome::Checked(_, Err(_)) => self.counts.add(Counter::UserRefused),
             Outcome::Written(_, Err(KvError::NoSpace)) => self.counts.add(Counter::WriteNoSpace),
             Outcome::Written(_, Err(_)) => self.counts.add(Counter::WriteDeclined),
             Outcome::Written(_, Ok(_)) => {

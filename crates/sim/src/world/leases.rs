@@ -169,7 +169,8 @@ impl World {
             if !matches!(outcome, Some(Ok(Response::LeaseTime { has_effect: true }))) {
                 continue;
             }
-            let Ok(Ok(Operation::LeaseTime(LeaseTimeRequest { event, .. }))) = codec::decode(entry)
+            let Ok(Ok((_, Operation::LeaseTime(LeaseTimeRequest { event, .. })))) =
+                codec::decode(entry)
             else {
                 continue;
             };

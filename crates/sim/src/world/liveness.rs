@@ -238,7 +238,8 @@ impl World {
             | Outcome::NotWritten
             | Outcome::Unknown
             | Outcome::NotRead
-            | Outcome::Lease(_) => {}
+            | Outcome::Lease(_)
+            | Outcome::Checked(..) => {}
         }
     }
 

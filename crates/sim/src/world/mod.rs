@@ -23,6 +23,7 @@ mod nodes;
 mod observations;
 mod setup;
 mod traffic;
+mod users;
 mod watches;
 mod workers;
 
@@ -103,6 +104,8 @@ struct World {
     nodes: BTreeMap<NodeId, Node>,
     clients: Clients,
     leases: LeaseHolder,
+    /// Draws the requests of users, and the changes of their permissions.
+    users: Rng,
     watches: Watches,
     admin: Admin,
     plan: Plan,
@@ -193,6 +196,8 @@ enum WorldEvent {
     ClientRequest { client: u64 },
     /// The client that holds leases sends its next request.
     LeaseRequest,
+    /// The operator changes permissions, and users send requests.
+    UserRequests,
     /// A client that watches keys takes its next step.
     WatchStep { client: usize },
     /// A node's thread for watches runs.
@@ -241,6 +246,7 @@ impl World {
             network: Network::new(setup.network.clone(), variant.fork("network")),
             clients: Clients::new(&rng.fork("clients"), setup.clients, setup.mix),
             leases: LeaseHolder::new(rng.fork("leases")),
+            users: rng.fork("users"),
             watches: Watches::new(&rng.fork("watches")),
             plan,
             armed_faults: ArmedFaults::default(),
@@ -296,6 +302,9 @@ impl World {
             self.queue.push(Time(at), WorldEvent::ClientRequest { client });
         }
         self.queue.push(Time(1_000_000), WorldEvent::LeaseRequest);
+        if self.setup.has_users {
+            self.queue.push(Time(1_000_000), WorldEvent::UserRequests);
+        }
         self.begin_watches();
         self.schedule_fault(0);
         self.queue.push(Time(self.setup.chaos_us), WorldEvent::EndChaos);
@@ -340,6 +349,7 @@ impl World {
             WorldEvent::TransferBack { node } => self.transfer_back(node),
             WorldEvent::ClientRequest { client } => self.send_client_request(client)?,
             WorldEvent::LeaseRequest => self.send_lease_request()?,
+            WorldEvent::UserRequests => self.send_user_requests()?,
             WorldEvent::WatchStep { client } => self.step_watch_client(client),
             WorldEvent::GiveChanges { node, process_run } => {
                 self.give_changes(node, process_run)?

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use kv_statemachine::auth::Caller;
 use raft_core::{Incarnation, NodeId, SnapshotMeta, Status, Time};
 use raft_net::TransportEvent;
 
@@ -193,6 +194,7 @@ impl World {
         let config = ProcessConfig {
             driver: self.setup.config(id, node.incarnation),
             bootstrap: node.bootstrap.clone(),
+            caller: if self.setup.has_users { Caller::Node } else { Caller::Anonymous },
             lease_timing: self.setup.lease_timing,
             watch_limits: self.setup.watch_limits,
             auto_compaction: self.setup.auto_compaction,

@@ -123,7 +123,7 @@ impl World {
                 }
             }
             EntryKind::COMMAND => {
-                if let Ok(Ok(Operation::Compact(_))) = codec::decode(entry) {
+                if let Ok(Ok((_, Operation::Compact(_)))) = codec::decode(entry) {
                     self.counts.add(Counter::Compaction);
                 }
             }

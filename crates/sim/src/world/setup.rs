@@ -56,6 +56,8 @@ pub struct Setup {
     pub catches_up_under_load: bool,
     /// The history that leaders keep when they compact automatically. `None`: they do not.
     pub auto_compaction: Option<AutoCompaction>,
+    /// Whether the run has users and permissions.
+    pub has_users: bool,
     /// How the time of leases is measured.
     pub lease_timing: LeaseTiming,
     /// The limits of watches, if they are small. `None`: the default, which no run reaches.
@@ -113,6 +115,7 @@ impl Setup {
             driver_limits,
             catches_up_under_load,
             auto_compaction: auto_compaction(&mut rng.fork("auto compaction")),
+            has_users: rng.fork("users").one_in(4),
             // Short times, so that a run has long leases too.
             lease_timing: LeaseTiming {
                 long_ttl: Duration::from_secs(2),

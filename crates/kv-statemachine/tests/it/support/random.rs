@@ -1,6 +1,7 @@
 //! Random requests for few keys, so that they affect each other.
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseTimeEvent,
@@ -45,6 +46,47 @@ pub fn operation(rng: &mut Rng, revision: i64) -> Operation {
         12 => Operation::Compact(CompactRequest { revision: around(rng, revision) }),
         13 => Operation::Alarm(alarm(rng)),
         _ => Operation::Txn(txn(rng, revision, 3)),
+    }
+}
+
+/// A random caller. Its login may be a little older than the auth revision.
+pub fn caller(rng: &mut Rng, auth_revision: u64) -> Caller {
+    let auth_revision = (!rng.one_in(4)).then(|| auth_revision.saturating_sub(rng.below(4)));
+    match rng.below(10) {
+        0 => Caller::Anonymous,
+        1 | 2 => Caller::Node,
+        _ => Caller::User { name: name(rng), auth_revision },
+    }
+}
+
+/// The name of a user or a role.
+fn name(rng: &mut Rng) -> String {
+    match rng.below(40) {
+        0 => "",
+        1 => ROOT,
+        2..21 => "x",
+        _ => "y",
+    }
+    .to_owned()
+}
+
+/// More is granted than revoked, so that many requests are permitted.
+pub fn auth_change(rng: &mut Rng) -> AuthChange {
+    let (user, role, range) = (name(rng), name(rng), key_range(rng));
+    match rng.below(40) {
+        0..4 => AuthChange::SetEnabled(!rng.one_in(8)),
+        4..9 => AuthChange::AddUser { user, password_hash: rng.one_in(2).then(|| key(rng)) },
+        9 => AuthChange::DeleteUser { user },
+        10 => AuthChange::ChangePassword { user, password_hash: key(rng) },
+        11..18 => AuthChange::GrantRole { user, role },
+        18 => AuthChange::RevokeRole { user, role },
+        19..23 => AuthChange::AddRole { role },
+        23 => AuthChange::DeleteRole { role },
+        24..28 => AuthChange::RevokePermission { role, range },
+        _ => {
+            let access = [Access::Read, Access::Write, Access::ReadWrite][rng.below(3) as usize];
+            AuthChange::GrantPermission { role, permission: Permission { access, range } }
+        }
     }
 }
 

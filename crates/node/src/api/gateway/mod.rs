@@ -44,6 +44,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Status, Streaming};
 
 use super::admission::{OpenRequests, RenewalStreams, UnreadAnswer, UnreadBytes};
+use super::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
 use super::go_grpc::parse_timeout;
 use super::options::Options;
 use json::{JsonLimits, JsonMessages};
@@ -54,12 +55,20 @@ const JSON_BYTES_PER_BYTE: usize = 2;
 const LARGE_CONVERSIONS: usize = 1;
 /// An answer is sent in pieces of this size.
 const PIECE_BYTES: usize = 64 * 1024;
+/// For how long the body of a refused request is read.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// What the names of headers for the gRPC service begin with.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The pages under `/v3/` and `/balsa/`. They call `services`, which serves gRPC.
-pub fn router(services: Router, open: Arc<OpenRequests>, options: &Options) -> Router {
-    let gateway = Arc::new(Gateway::new(services, open, options));
+/// The pages under `/v3/` and `/balsa/`. They call `services`, which serves gRPC. With an
+/// authenticator, callers are checked before their JSON is read.
+pub fn router(
+    services: Router,
+    authenticator: Option<Arc<Authenticator>>,
+    open: Arc<OpenRequests>,
+    options: &Options,
+) -> Router {
+    let gateway = Arc::new(Gateway { authenticator, ..Gateway::new(services, open, options) });
     Router::new()
         .route("/v3/{*path}", any(answer))
         // The paths of etcd 3.3.
@@ -82,6 +91,7 @@ async fn answer(
 /// Calls gRPC services for HTTP requests.
 struct Gateway {
     services: Grpc<Router>,
+    authenticator: Option<Arc<Authenticator>>,
     /// The methods by their paths in HTTP.
     methods: HashMap<&'static str, MethodDescriptor>,
     limits: JsonLimits,
@@ -100,6 +110,7 @@ impl Gateway {
         Gateway {
             // The services limit the size of their answers.
             services: Grpc::new(services).max_decoding_message_size(usize::MAX),
+            authenticator: None,
             methods: methods.collect(),
             limits: JsonLimits {
                 message_bytes: options.message_bytes().saturating_mul(JSON_BYTES_PER_BYTE),
@@ -122,8 +133,8 @@ impl Gateway {
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(&unread));
         extensions.insert(RenewalStreams::of(&head.extensions));
-        // The other extensions are not passed on. They may identify the client by its certificate,
-        // which a browser would send with the requests of any web page.
+        // The certificate is not a user here: a browser would send it for any web page.
+        extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
         let answer = self.call(method, metadata, extensions, body).await;
         if method.is_server_streaming() {
             return stream_response(answer, method.output());
@@ -150,8 +161,22 @@ impl Gateway {
         extensions: Extensions,
         body: Body,
     ) -> Result<Answer, Status> {
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let path = PathAndQuery::try_from(path).expect("the names are plain");
+        let mut head = Request::new(());
+        *head.uri_mut() = path.clone().into();
+        (*head.headers_mut(), *head.extensions_mut()) = (metadata.into_headers(), extensions);
+        let limits = match self.admit(&mut head).await {
+            Ok(limits) => limits,
+            Err(refusal) => {
+                // If the body is not read, the connection is reset, and the answer may be lost.
+                let discard = body.into_data_stream().all(async |piece| piece.is_ok());
+                let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+                return Err(refusal);
+            }
+        };
         let is_stream = method.is_client_streaming();
-        let mut messages = JsonMessages::new(body, method.input(), self.limits.clone(), is_stream);
+        let mut messages = JsonMessages::new(body, method.input(), limits, is_stream);
         let mut first = messages.next().await?;
         if !is_stream {
             // An empty body is a message without fields.
@@ -167,13 +192,22 @@ impl Gateway {
             }
             next.map(|message| (message, (None, rest)))
         });
-        let request = tonic::Request::from_parts(metadata, extensions, messages);
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let path = PathAndQuery::try_from(path).expect("the names are plain");
+        let request = tonic::Request::from_http(head.map(|()| messages));
         let answer = self.services.clone().streaming(request, path, Encoded).await?;
         let mut rest = answer.into_inner();
         let first = rest.message().await?;
         Ok(Answer { first, rest })
+    }
+
+    /// Checks the caller, and returns the limits for its JSON.
+    async fn admit(&self, head: &mut Request<()>) -> Result<JsonLimits, Status> {
+        let mut limits = self.limits.clone();
+        if let Some(authenticator) = &self.authenticator
+            && authenticator.admit(head).await?.is_some()
+        {
+            (limits.message_bytes, limits.open) = (MAX_ANONYMOUS_BYTES, Arc::default());
+        }
+        Ok(limits)
     }
 
     async fn single_response(

@@ -94,7 +94,7 @@ fn serve() -> Served {
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
     let (options, metrics) = (Options::default(), Arc::new(Metrics::new(false)));
-    let router = router(services, metrics.open_requests(), &options);
+    let router = router(services, None, metrics.open_requests(), &options);
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
     let handler = ConnectionHandler::new(router, &options, &metrics, &stop);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");

@@ -95,6 +95,8 @@ pub struct Metrics {
     ignored: Counter,
     refused_peers: Counter,
     broken_connections: Counter,
+    failed_logins: Counter,
+    lost_audit_lines: Counter,
     disk_failures: Counter,
     leader: Mutex<Option<NodeId>>,
     created: Instant,
@@ -176,6 +178,14 @@ impl Metrics {
                 "balsa_client_connections_broken_total",
                 "Connections on which no sound HTTP came, or that broke in the middle.",
             ),
+            failed_logins: counter(
+                "balsa_logins_failed_total",
+                "Logins with an unknown user or a wrong password.",
+            ),
+            lost_audit_lines: counter(
+                "balsa_audit_lines_lost_total",
+                "Lines that could not be written to the audit log.",
+            ),
             disk_failures: counter(
                 "balsa_disk_failures_total",
                 "What a disk refused, and what is tried again.",
@@ -200,6 +210,9 @@ impl Metrics {
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
         }
+        let help = "The auth revision, which each change of users or roles raises.";
+        let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
+        revision.set(client.auth_status().revision as f64);
         self.render_status(&client.status())
     }
 
@@ -252,6 +265,16 @@ impl Metrics {
     /// Counts a connection that ended with an error.
     pub fn count_broken_connection(&self) {
         self.broken_connections.increment(1);
+    }
+
+    /// Counts a login with an unknown user or a wrong password.
+    pub fn count_failed_login(&self) {
+        self.failed_logins.increment(1);
+    }
+
+    /// Counts lines that are missing in the audit log.
+    pub fn count_lost_audit_lines(&self, lines: u64) {
+        self.lost_audit_lines.increment(lines);
     }
 
     /// Counts a health check.

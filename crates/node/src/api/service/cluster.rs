@@ -8,7 +8,7 @@ use raft_core::NodeId;
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
-use crate::api::{convert, status};
+use crate::api::convert;
 use crate::{Consistency, Error, MemberStatus};
 
 /// Lists and changes the members of the cluster.
@@ -28,12 +28,12 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let consistency = match request.get_ref().linearizable {
             true => Consistency::Linearizable,
             false => Consistency::Serializable,
         };
-        let (header, members) = self.answer(self.context.client.members(consistency).await)?;
+        let (header, members) = self.answer(context.client.members(consistency).await)?;
         Ok(Response::new(wire::MemberListResponse { header, members }))
     }
 
@@ -41,12 +41,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberAddRequest>,
     ) -> Result<Response<wire::MemberAddResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let added = self.context.client.member_add(peer_ur_ls, is_learner).await;
-        let (member, members) = added.map_err(|error| status::of_error(&error))?;
+        let (member, members) = context.client.member_add(peer_ur_ls, is_learner).await?;
         Ok(Response::new(wire::MemberAddResponse {
-            header: Some(self.context.header(0)),
+            header: Some(context.header(0)),
             member: Some(convert::member(member)),
             members: members.into_iter().map(convert::member).collect(),
         }))
@@ -56,8 +55,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberRemoveRequest>,
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let left = self.context.client.member_remove(NodeId(request.get_ref().id)).await;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let left = context.client.member_remove(NodeId(request.get_ref().id)).await;
         let (header, members) = self.answer(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
     }
@@ -66,9 +65,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberUpdateRequest>,
     ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let updated = self.context.client.member_update(NodeId(id), peer_ur_ls).await;
+        let updated = context.client.member_update(NodeId(id), peer_ur_ls).await;
         let (header, members) = self.answer(updated)?;
         Ok(Response::new(wire::MemberUpdateResponse { header, members }))
     }
@@ -77,8 +76,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberPromoteRequest>,
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let promoted = self.context.client.member_promote(NodeId(request.get_ref().id)).await;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let promoted = context.client.member_promote(NodeId(request.get_ref().id)).await;
         let (header, members) = self.answer(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))
     }
@@ -87,7 +86,7 @@ impl Cluster for ClusterService {
 impl ClusterService {
     /// The header and the members of a response.
     fn answer(&self, outcome: Result<Vec<MemberStatus>, Error>) -> Result<Answer, Status> {
-        let members = outcome.map_err(|error| status::of_error(&error))?;
+        let members = outcome?;
         let members = members.into_iter().map(convert::member).collect();
         Ok((Some(self.context.header(0)), members))
     }

@@ -32,20 +32,18 @@ impl Kv for KvService {
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<wire::RangeResponse>, Status> {
-        self.context.admit(&request, on_learner(request.get_ref()))?;
+        let context = self.context.admit(&request, on_learner(request.get_ref()))?;
         let consistency = consistency(request.get_ref().serializable);
         let unread = UnreadBytes::of(request.extensions());
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
-        let client = &self.context.client;
-        let prepared = client.prepare_range(range, consistency).await;
-        let prepared = prepared.map_err(|error| status::of_error(&error))?;
+        let client = &context.client;
+        let prepared = client.prepare_range(range, consistency).await?;
         let permit =
-            if prepared.is_large() { Some(self.context.read_permit(&unread).await?) } else { None };
-        let answer = client.read_range(prepared, permit).await;
-        let (answer, permit) = answer.map_err(|error| status::of_error(&error))?;
-        self.context.metrics.count_range();
-        let header = self.context.header(answer.revision);
-        let response = self.context.respond(convert::range_response(answer, header), &unread);
+            if prepared.is_large() { Some(context.read_permit(&unread).await?) } else { None };
+        let (answer, permit) = client.read_range(prepared, permit).await?;
+        context.metrics.count_range();
+        let header = context.header(answer.revision);
+        let response = context.respond(convert::range_response(answer, header), &unread);
         // The response is counted as unread now; see `Context::read_permit`.
         drop(permit);
         Ok(response)
@@ -55,9 +53,9 @@ impl Kv for KvService {
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<Chunks>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let unread = UnreadBytes::of(request.extensions());
-        let chunks = range_stream::answer(self.context.clone(), request.into_inner(), unread);
+        let chunks = range_stream::answer(context.into_owned(), request.into_inner(), unread);
         chunks.map(Response::new)
     }
 
@@ -65,30 +63,30 @@ impl Kv for KvService {
         &self,
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::PutResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let unread = UnreadBytes::of(request.extensions());
         let put = requests::put(request.into_inner());
-        let answer = self.context.client.put_with(put).await;
-        let answer = answer.map_err(|error| self.context.write_error(&error))?;
-        let header = self.context.header(answer.revision);
-        Ok(self.context.respond(convert::put_response(answer, header), &unread))
+        let answer = context.client.put_with(put).await;
+        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let header = context.header(answer.revision);
+        Ok(context.respond(convert::put_response(answer, header), &unread))
     }
 
     async fn delete_range(
         &self,
         request: Request<wire::DeleteRangeRequest>,
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let unread = UnreadBytes::of(request.extensions());
         let delete = requests::delete_range(request.into_inner());
-        let prepared = self.context.client.prepare_deletion(delete).await;
-        let prepared = prepared.map_err(|error| self.context.write_error(&error))?;
-        let permit = self.context.txn_permit(&unread, prepared.read_size).await?;
-        let answer = self.context.client.execute_deletion(prepared).await;
-        let answer = answer.map_err(|error| self.context.write_error(&error))?;
-        let header = self.context.header(answer.revision);
+        let prepared = context.client.prepare_deletion(delete).await;
+        let prepared = prepared.map_err(|error| context.write_error(&error))?;
+        let permit = context.txn_permit(&unread, prepared.read_size).await?;
+        let answer = context.client.execute_deletion(prepared).await;
+        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let header = context.header(answer.revision);
         let answer = convert::delete_range_response(answer, header);
-        let response = self.context.respond(answer, &unread);
+        let response = context.respond(answer, &unread);
         drop(permit);
         Ok(response)
     }
@@ -97,18 +95,18 @@ impl Kv for KvService {
         &self,
         request: Request<wire::TxnRequest>,
     ) -> Result<Response<wire::TxnResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let unread = UnreadBytes::of(request.extensions());
         let consistency = consistency(requests::is_serializable(request.get_ref()));
-        let txn = requests::client_txn(request.into_inner(), self.context.txn_ops);
+        let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::of_kv_error)?;
-        let prepared = self.context.client.prepare_txn(txn, consistency).await;
-        let prepared = prepared.map_err(|error| self.context.write_error(&error))?;
-        let permit = self.context.txn_permit(&unread, prepared.read_size).await?;
-        let answer = self.context.client.execute_txn(prepared, permit).await;
-        let (answer, permit) = answer.map_err(|error| self.context.write_error(&error))?;
-        let header = self.context.header(answer.revision);
-        let response = self.context.respond(convert::txn_response(answer, header), &unread);
+        let prepared = context.client.prepare_txn(txn, consistency).await;
+        let prepared = prepared.map_err(|error| context.write_error(&error))?;
+        let permit = context.txn_permit(&unread, prepared.read_size).await?;
+        let answer = context.client.execute_txn(prepared, permit).await;
+        let (answer, permit) = answer.map_err(|error| context.write_error(&error))?;
+        let header = context.header(answer.revision);
+        let response = context.respond(convert::txn_response(answer, header), &unread);
         drop(permit);
         Ok(response)
     }
@@ -117,11 +115,11 @@ impl Kv for KvService {
         &self,
         request: Request<wire::CompactionRequest>,
     ) -> Result<Response<wire::CompactionResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
-        let answer = self.context.client.compact(revision, physical).await;
-        let answer = answer.map_err(|error| self.context.write_error(&error))?;
-        let header = Some(self.context.header(answer.revision));
+        let answer = context.client.compact(revision, physical).await;
+        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let header = Some(context.header(answer.revision));
         Ok(Response::new(wire::CompactionResponse { header }))
     }
 }

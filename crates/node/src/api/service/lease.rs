@@ -50,13 +50,13 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseGrantRequest>,
     ) -> Result<Response<wire::LeaseGrantResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let request = requests::grant_lease(request.get_ref());
-        let granted = self.context.client.grant_lease_with(request).await;
-        let granted = granted.map_err(|error| self.context.write_error(&error))?;
-        self.context.metrics.count_lease(granted.ttl_seconds);
+        let granted = context.client.grant_lease_with(request).await;
+        let granted = granted.map_err(|error| context.write_error(&error))?;
+        context.metrics.count_lease(granted.ttl_seconds);
         Ok(Response::new(wire::LeaseGrantResponse {
-            header: Some(self.context.header(granted.revision)),
+            header: Some(context.header(granted.revision)),
             id: granted.lease,
             ttl: granted.ttl_seconds,
             error: String::new(),
@@ -67,24 +67,24 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let revoked = self.context.client.revoke_lease(request.get_ref().id).await;
-        let revision = revoked.map_err(|error| self.context.write_error(&error))?;
-        Ok(Response::new(wire::LeaseRevokeResponse { header: Some(self.context.header(revision)) }))
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let revoked = context.client.revoke_lease(request.get_ref().id).await;
+        let revision = revoked.map_err(|error| context.write_error(&error))?;
+        Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<wire::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let of_connection = RenewalStreams::of(request.extensions()).admit();
         let of_connection = of_connection.map_err(|Overloaded| status::too_many_requests())?;
         let permit = Arc::clone(&self.streams).try_acquire_owned();
         let permit = permit.map_err(|_| status::too_many_requests())?;
         let (sender, answers) = mpsc::channel(1);
-        let end = self.context.end_of_stream(request.metadata());
-        let context = self.context.clone();
+        let end = context.end_of_stream(request.metadata());
+        let context = context.into_owned();
         tokio::spawn(async move {
             serve_renewals(context, request.into_inner(), end, sender).await;
             drop((permit, of_connection));
@@ -96,25 +96,24 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         // Counts the bytes of the answers that the client has not read yet. If there are too many,
         // its requests are refused.
         let unread = UnreadBytes::of(request.extensions());
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let client = &self.context.client;
-        let time = client.lease_time(id).await.map_err(|error| status::of_error(&error))?;
+        let client = &context.client;
+        let time = client.lease_time(id).await?;
         let (mut found, mut permit) = (time.map(|time| (time, Vec::new())), None);
         if let Some((time, _)) = found
             && keys
         {
             // The time comes from the leader, but the keys from this node, which may be behind.
-            client.ready().await.map_err(|error| status::of_error(&error))?;
-            permit = Some(self.context.read_permit(&unread).await?);
-            let read = client.read_lease_keys(id, permit).await;
-            let (read, returned_permit) = read.map_err(|error| status::of_error(&error))?;
+            client.ready().await?;
+            permit = Some(context.read_permit(&unread).await?);
+            let (read, returned_permit) = client.read_lease_keys(id, permit).await?;
             (found, permit) = (read.map(|keys| (time, keys)), returned_permit);
         }
-        let header = Some(self.context.header(client.revision()));
+        let header = Some(context.header(client.revision()));
         let answer = match found {
             Some((time, keys)) => wire::LeaseTimeToLiveResponse {
                 header,
@@ -127,7 +126,7 @@ impl Lease for LeaseService {
                 wire::LeaseTimeToLiveResponse { header, id, ttl: NO_LEASE, ..Default::default() }
             }
         };
-        let answer = self.context.respond(answer, &unread);
+        let answer = context.respond(answer, &unread);
         drop(permit);
         Ok(answer)
     }
@@ -136,15 +135,14 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseLeasesRequest>,
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let unread = UnreadBytes::of(request.extensions());
-        let permit = self.context.read_permit(&unread).await?;
-        let client = &self.context.client;
-        let read = client.read_leases(Some(permit)).await;
-        let (leases, permit) = read.map_err(|error| status::of_error(&error))?;
+        let permit = context.read_permit(&unread).await?;
+        let client = &context.client;
+        let (leases, permit) = client.read_leases(Some(permit)).await?;
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
-        let header = Some(self.context.header(client.revision()));
-        let answer = self.context.respond(wire::LeaseLeasesResponse { header, leases }, &unread);
+        let header = Some(context.header(client.revision()));
+        let answer = context.respond(wire::LeaseLeasesResponse { header, leases }, &unread);
         drop(permit);
         Ok(answer)
     }
@@ -206,6 +204,6 @@ async fn renew(context: Context, id: i64) -> Result<wire::LeaseKeepAliveResponse
     // still exists.
     let header = Some(context.header(context.client.revision()));
     let renewed = context.client.renew_lease(id).await;
-    let ttl = renewed.map_err(|error| status::of_error(&error))?.map_or(0, seconds);
+    let ttl = renewed?.map_or(0, seconds);
     Ok(wire::LeaseKeepAliveResponse { header, id, ttl })
 }

@@ -11,9 +11,10 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
-use crate::api::{convert, status};
+use crate::api::convert;
+use crate::api::status::of_lock_error;
 use crate::node::{LockKey, keys_below};
-use crate::{DeleteRangeRequest, Error, GrantLeaseRequest, KeyRange};
+use crate::{Client, DeleteRangeRequest, GrantLeaseRequest, KeyRange};
 
 /// The TTL of a lease that is granted because the client named none, in seconds. As in etcd, nobody
 /// renews it.
@@ -29,42 +30,33 @@ impl LockService {
     pub fn new(context: Context) -> LockService {
         LockService { context }
     }
-
-    /// The lease that a client has named, or a new one.
-    async fn lease(&self, lease: i64) -> Result<i64, Status> {
-        if lease != 0 {
-            return Ok(lease);
-        }
-        let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
-        let granted = self.context.client.grant_lease_with(request).await;
-        Ok(granted.map_err(|error| of_error(&error))?.lease)
-    }
 }
 
-/// The code of nearly all errors is `Unknown`, as in etcd: its server executes these requests with
-/// a client of its own, which loses the codes.
-fn of_error(error: &Error) -> Status {
-    match error {
-        Error::Stopped => status::of_error(error),
-        _ => Status::unknown(error.to_string()),
+/// The lease that a client has named, or a new one.
+async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
+    if lease != 0 {
+        return Ok(lease);
     }
+    let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
+    let granted = client.grant_lease_with(request).await;
+    Ok(granted.map_err(|error| of_lock_error(&error))?.lease)
 }
 
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let end = self.context.end_of_stream(request.metadata());
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
-        let lease = self.lease(lease).await?;
-        let client = &self.context.client;
+        let lease = lease_or_new(&context.client, lease).await?;
+        let client = &context.client;
         let (lock_key, revision) = tokio::select! {
             acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
-                acquired.map_err(|error| of_error(&error))?
+                acquired.map_err(|error| of_lock_error(&error))?
             }
             status = end => return Err(status),
         };
-        let header = Some(self.context.header(revision));
+        let header = Some(context.header(revision));
         Ok(Response::new(LockResponse { header, key: lock_key.key }))
     }
 
@@ -72,12 +64,12 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
-        let deleted = self.context.client.delete_range(request).await;
-        let deleted = deleted.map_err(|error| of_error(&error))?;
-        let header = Some(self.context.header(deleted.revision));
+        let deleted = context.client.delete_range(request).await;
+        let deleted = deleted.map_err(|error| of_lock_error(&error))?;
+        let header = Some(context.header(deleted.revision));
         Ok(Response::new(UnlockResponse { header }))
     }
 }
@@ -97,17 +89,17 @@ impl Election for LockService {
         &self,
         request: Request<wire::CampaignRequest>,
     ) -> Result<Response<wire::CampaignResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let end = self.context.end_of_stream(request.metadata());
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self.lease(lease).await?;
+        let lease = lease_or_new(&context.client, lease).await?;
         let (lock_key, _) = tokio::select! {
-            acquired = self.context.client.acquire_lock(&name, lease, value) => {
-                acquired.map_err(|error| of_error(&error))?
+            acquired = context.client.acquire_lock(&name, lease, value) => {
+                acquired.map_err(|error| of_lock_error(&error))?
             }
             status = end => return Err(status),
         };
-        let header = Some(self.context.header(lock_key.revision));
+        let header = Some(context.header(lock_key.revision));
         let LockKey { key, create_revision: rev, .. } = lock_key;
         let leader = Some(wire::LeaderKey { name, key, rev, lease });
         Ok(Response::new(wire::CampaignResponse { header, leader }))
@@ -117,12 +109,12 @@ impl Election for LockService {
         &self,
         request: Request<wire::ProclaimRequest>,
     ) -> Result<Response<wire::ProclaimResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let wire::ProclaimRequest { leader, value } = request.into_inner();
         let (lock_key, lease) = lock_key_of(leader)?;
-        let lease = self.lease(lease).await?;
-        let revision = self.context.client.set_value(&lock_key, lease, value).await;
-        let header = Some(self.context.header(revision.map_err(|error| of_error(&error))?));
+        let lease = lease_or_new(&context.client, lease).await?;
+        let revision = context.client.set_value(&lock_key, lease, value).await;
+        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
         Ok(Response::new(wire::ProclaimResponse { header }))
     }
 
@@ -130,11 +122,11 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<wire::LeaderResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let elected = self.context.client.elected(&keys_below(&request.into_inner().name)).await;
-        let (revision, elected) = elected.map_err(|error| of_error(&error))?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
+        let (revision, elected) = elected.map_err(|error| of_lock_error(&error))?;
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
-        let header = Some(self.context.header(revision));
+        let header = Some(context.header(revision));
         Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
     }
 
@@ -142,10 +134,10 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let end = self.context.end_of_stream(request.metadata());
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let end = context.end_of_stream(request.metadata());
         let (sender, answers) = mpsc::channel(1);
-        let context = self.context.clone();
+        let context = context.into_owned();
         let mut observer = context.client.observe(request.into_inner().name);
         let observe = async move {
             let mut end = std::pin::pin!(end);
@@ -158,7 +150,7 @@ impl Election for LockService {
                             header: Some(context.header(revision)),
                             kv: Some(convert::key_value(elected)),
                         }),
-                        Err(error) => Err(of_error(&error)),
+                        Err(error) => Err(of_lock_error(&error)),
                     },
                 };
                 let is_last = answer.is_err();
@@ -175,10 +167,10 @@ impl Election for LockService {
         &self,
         request: Request<wire::ResignRequest>,
     ) -> Result<Response<wire::ResignResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
-        let revision = self.context.client.resign(&lock_key).await;
-        let header = Some(self.context.header(revision.map_err(|error| of_error(&error))?));
+        let revision = context.client.resign(&lock_key).await;
+        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
         Ok(Response::new(wire::ResignResponse { header }))
     }
 }

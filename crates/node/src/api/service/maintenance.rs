@@ -1,5 +1,6 @@
 //! The service `etcdserverpb.Maintenance`.
 
+use kv_statemachine::auth::Need;
 use kv_statemachine::codec::requests;
 use proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
 use raft_core::NodeId;
@@ -9,7 +10,7 @@ use wire::alarm_request::AlarmAction;
 
 use super::{Context, OnLearner};
 use crate::api::{convert, status};
-use crate::{Alarm, Consistency, Error, NodeStatus, api};
+use crate::{Alarm, Client, Consistency, Error, NodeStatus, api};
 
 /// The error in the status of a member that needs a snapshot which does not fit on its disk.
 const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
@@ -25,19 +26,24 @@ impl MaintenanceService {
     }
 
     /// Executes an alarm request, and returns the alarms that it is about.
-    async fn answer_alarm(&self, request: &wire::AlarmRequest) -> Result<Vec<Alarm>, Status> {
-        let client = &self.context.client;
+    async fn answer_alarm(
+        &self,
+        client: &Client,
+        request: &wire::AlarmRequest,
+    ) -> Result<Vec<Alarm>, Status> {
         let action = AlarmAction::try_from(request.action);
         let action = action.map_err(|_| Status::invalid_argument("unknown alarm action"))?;
         let alarm = requests::alarm_of(request);
         if action == AlarmAction::Get {
-            let read = client.alarms(Consistency::Linearizable).await;
-            let mut alarms = read.map_err(|error| status::of_error(&error))?;
+            client.authorize(&[], "").await?;
+            let mut alarms = client.alarms(Consistency::Linearizable).await?;
             alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
             return Ok(alarms);
         }
         // As in etcd, a request without an alarm does nothing.
-        let Some(alarm) = alarm else { return Ok(Vec::new()) };
+        let Some(alarm) = alarm else {
+            return Ok(client.authorize(&[Need::Root], "").await.map(|()| Vec::new())?);
+        };
         let has_effect = match action {
             AlarmAction::Deactivate => client.clear_alarm(alarm).await,
             _ => client.raise_alarm(alarm).await.map(|()| true),
@@ -61,9 +67,9 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
-        self.context.admit(&request, OnLearner::Serve)?;
-        let status = self.context.client.status();
-        let header = self.context.header(status.revision);
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let status = context.client.status();
+        let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))
     }
 
@@ -71,9 +77,9 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::AlarmRequest>,
     ) -> Result<Response<wire::AlarmResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let alarms = self.answer_alarm(request.get_ref()).await?;
-        let header = Some(self.context.header(self.context.client.revision()));
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let alarms = self.answer_alarm(&context.client, request.get_ref()).await?;
+        let header = Some(context.header(context.client.revision()));
         let alarms = alarms.into_iter().map(convert::alarm).collect();
         Ok(Response::new(wire::AlarmResponse { header, alarms }))
     }
@@ -82,11 +88,10 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let hash = self.context.client.hash_kv(request.get_ref().revision).await;
-        let hash = hash.map_err(|error| status::of_error(&error))?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let hash = context.client.hash_kv(request.get_ref().revision).await?;
         Ok(Response::new(wire::HashKvResponse {
-            header: Some(self.context.header(hash.revision)),
+            header: Some(context.header(hash.revision)),
             hash: hash.hash,
             compact_revision: hash.compact_revision,
             hash_revision: hash.hash_revision,
@@ -104,9 +109,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::DefragmentRequest>,
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let done = self.context.client.defragment().await;
-        done.map_err(|error| status::of_error(&error))?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        context.client.defragment().await?;
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
     }
@@ -122,9 +126,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::MoveLeaderRequest>,
     ) -> Result<Response<wire::MoveLeaderResponse>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let moved = self.context.client.move_leader(NodeId(request.get_ref().target_id)).await;
-        moved.map_err(|error| status::of_error(&error))?;
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        context.client.move_leader(NodeId(request.get_ref().target_id)).await?;
         // As in etcd, there is no header.
         Ok(Response::new(wire::MoveLeaderResponse { header: None }))
     }

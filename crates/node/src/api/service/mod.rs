@@ -1,5 +1,6 @@
 //! The gRPC services, and what they share.
 
+mod auth;
 mod cluster;
 mod kv;
 mod lease;
@@ -9,6 +10,7 @@ mod monitor;
 mod range_stream;
 mod watch;
 
+use std::borrow::Cow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +28,11 @@ use super::admission::{Overloaded, RequestLimits, UnreadAnswer, UnreadBytes};
 use super::metrics::Metrics;
 use super::options::Options;
 use super::{convert, status};
-use crate::node::ReadSize;
+use crate::node::{Identity, ReadSize};
 use crate::replica::Leadership;
 use crate::{Client, Error, Header};
 
+pub use auth::AuthService;
 pub use cluster::ClusterService;
 pub use kv::KvService;
 pub use lease::LeaseService;
@@ -53,7 +56,7 @@ const LARGE_TXNS: usize = 8;
 /// What all services share.
 #[derive(Clone)]
 pub struct Context {
-    /// The client of the node.
+    /// The client of the node. It is anonymous, unless this is from [`Context::admit`].
     pub client: Client,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
@@ -97,7 +100,7 @@ impl Context {
         Context {
             leadership: client.replica().leadership(),
             identity: client.header(),
-            client,
+            client: client.with_identity(Identity::default()),
             txn_ops: options.txn_ops,
             chunk_bytes: options.request_bytes,
             message_bytes: options.message_bytes(),
@@ -111,8 +114,12 @@ impl Context {
     }
 
     /// Refuses a request that a learner does not serve, or that requires a leader while there is
-    /// none.
-    pub fn admit<T>(&self, request: &Request<T>, on_learner: OnLearner) -> Result<(), Status> {
+    /// none. Returns the context whose client acts as the caller.
+    pub fn admit<T>(
+        &self,
+        request: &Request<T>,
+        on_learner: OnLearner,
+    ) -> Result<Cow<'_, Context>, Status> {
         let leadership = *self.leadership.borrow();
         if leadership.role == RoleName::Learner && on_learner == OnLearner::Refuse {
             return Err(status::learner());
@@ -120,7 +127,10 @@ impl Context {
         if leadership.leader.is_none() && requires_leader(request.metadata()) {
             return Err(status::no_leader());
         }
-        Ok(())
+        Ok(match request.extensions().get::<Client>() {
+            Some(client) => Cow::Owned(Context { client: client.clone(), ..self.clone() }),
+            None => Cow::Borrowed(self),
+        })
     }
 
     /// Waits until a long stream must end, and returns the status for its client: the server stops,

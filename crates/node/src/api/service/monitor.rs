@@ -21,8 +21,8 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
+use crate::api::BALSA_VERSION;
 use crate::api::metrics::{Durations, Metrics};
-use crate::api::{BALSA_VERSION, status};
 use crate::{Alarm, Client, Consistency, Error, MemberStatus, NodeStatus};
 
 /// How long another member may take to answer.
@@ -172,10 +172,8 @@ impl Monitor for MonitorService {
     ) -> Result<Response<wire::MembersResponse>, Status> {
         self.context.admit(&request, OnLearner::Serve)?;
         let client = &self.context.client;
-        let members = client.members(Consistency::Serializable).await;
-        let members = members.map_err(|error| status::of_error(&error))?;
-        let alarms = client.alarms(Consistency::Serializable).await;
-        let alarms = alarms.map_err(|error| status::of_error(&error))?;
+        let members = client.members(Consistency::Serializable).await?;
+        let alarms = client.alarms(Consistency::Serializable).await?;
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let header = client.header();
         Ok(Response::new(wire::MembersResponse {
@@ -192,7 +190,7 @@ impl Monitor for MonitorService {
         self.context.admit(&request, OnLearner::Serve)?;
         let depth = request.get_ref().depth.max(1) as usize;
         let (space, writes) = tokio::join!(self.space(), self.recent_writes());
-        let writes = writes.map_err(|error| status::of_error(&error))?;
+        let writes = writes?;
         let space = space.map(|space| wire::Space {
             bytes: space.summary.total().amount,
             keys: space.summary.total().keys,

@@ -139,11 +139,9 @@ impl RangeChunks<'_> {
         unread: &Arc<UnreadBytes>,
     ) -> Result<(wire::RangeStreamResponse, UnreadAnswer, bool), Status> {
         let client = &self.context.client;
-        let prepared = client.prepare_range(self.request.clone(), consistency).await;
-        let prepared = prepared.map_err(|error| status::of_error(&error))?;
+        let prepared = client.prepare_range(self.request.clone(), consistency).await?;
         let permit = self.context.read_permit(unread).await?;
-        let answer = client.read_range(prepared, Some(permit)).await;
-        let (answer, _permit) = answer.map_err(|error| status::of_error(&error))?;
+        let (answer, _permit) = client.read_range(prepared, Some(permit)).await?;
         if !self.has_begun() {
             self.context.metrics.count_range();
             self.began_at = answer.revision;

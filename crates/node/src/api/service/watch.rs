@@ -17,7 +17,8 @@ use wire::watch_request::RequestUnion;
 
 use super::{Context, OnLearner, StreamEnd};
 use crate::api::{convert, status};
-use crate::node::NodeWatchStream;
+use crate::node::{NodeWatchStream, StreamItem};
+use crate::{AuthError, Error};
 
 /// The id in answers that are not about a single watcher.
 const NO_WATCHER: i64 = -1;
@@ -41,18 +42,18 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        self.context.admit(&request, OnLearner::Refuse)?;
-        let interval = with_jitter(self.context.watch_progress_interval);
+        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Response::new(Box::pin(Answers {
-            end: self.context.end_of_stream(request.metadata()),
-            watches: self.context.client.watch_stream(),
+            end: context.end_of_stream(request.metadata()),
+            watches: context.client.watch_stream(),
             fragmented: BTreeSet::new(),
             progress,
             answers: VecDeque::new(),
             requests: Some(request.into_inner()),
-            context: self.context.clone(),
+            context: context.into_owned(),
         })))
     }
 }
@@ -105,8 +106,15 @@ impl Stream for Answers {
                 Some(Poll::Pending) | None => {}
             }
             if let Poll::Ready(update) = this.watches.poll(context) {
-                let update = update.map_err(|error| status::of_error(&error))?;
-                this.answer(update);
+                match update {
+                    Ok(StreamItem::Update(update)) => this.answer(update),
+                    Ok(StreamItem::Denied { watcher }) => this.deny(watcher),
+                    // After this code, clients log in and continue their watches on a new stream.
+                    Err(error) if error.auth().is_some() => {
+                        return Poll::Ready(Some(Err(Status::unavailable(error.to_string()))));
+                    }
+                    Err(error) => return Poll::Ready(Some(Err(error.into()))),
+                }
             } else if this.progress.poll_tick(context).is_ready() {
                 this.watches.watchers.notify_progress();
             } else {
@@ -134,11 +142,21 @@ impl Answers {
         }
     }
 
+    fn deny(&mut self, id: i64) {
+        self.fragmented.remove(&id);
+        let cancel_reason = cancel_reason(&AuthError::PermissionDenied.into());
+        self.answers.push_back(wire::WatchResponse {
+            canceled: true,
+            cancel_reason,
+            ..self.at_latest(id)
+        });
+    }
+
     fn create(&mut self, request: wire::WatchCreateRequest) {
         let (id, is_fragmented) = (request.watch_id, request.fragment);
         let starts_now = request.start_revision == 0;
         let latest = self.context.client.revision();
-        let answer = match self.watches.watchers.add(id, requests::watch(request)) {
+        let answer = match self.watches.add(id, requests::watch(request)) {
             Ok(id) => {
                 // A client that connects again continues after this revision.
                 let start = self.watches.watchers.start_revision(id).filter(|_| starts_now);
@@ -151,7 +169,7 @@ impl Answers {
             Err(error) => wire::WatchResponse {
                 created: true,
                 canceled: true,
-                cancel_reason: error.to_string(),
+                cancel_reason: cancel_reason(&error),
                 ..self.at_latest(NO_WATCHER)
             },
         };
@@ -192,6 +210,14 @@ impl Answers {
                 });
             }
         }
+    }
+}
+
+/// As in etcd, the reasons about users look like a gRPC status in Go. Clients compare them.
+fn cancel_reason(error: &Error) -> String {
+    match error.auth() {
+        Some(_) => format!("rpc error: code = {:?} desc = {error}", status::of_error(error).code()),
+        None => error.to_string(),
     }
 }
 

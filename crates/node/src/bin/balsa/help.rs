@@ -86,6 +86,6 @@ mod tests {
         let usage = usage();
         let expected = "  --heartbeat-interval\n        ms between two heartbeats (100)\n";
         assert!(usage.contains(expected), "{usage}");
-        assert!(!usage.contains("--auth-token"), "it is not implemented");
+        assert!(!usage.contains("--wal-dir"), "it is not implemented");
     }
 }

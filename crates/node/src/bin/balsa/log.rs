@@ -238,34 +238,9 @@ fn is_plain(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| !c.is_whitespace() && !c.is_control() && c != '"')
 }
 
-const SECONDS_PER_DAY: u64 = 86_400;
-
 /// Formats a time as `2026-01-02T03:04:05.678901Z`. Times before 1970 are shown as 1970.
 fn utc(time: SystemTime) -> String {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seconds = since.as_secs();
-    let (year, month, day) = date(seconds / SECONDS_PER_DAY);
-    let (hour, minute, second) =
-        (seconds % SECONDS_PER_DAY / 3600, seconds % 3600 / 60, seconds % 60);
-    let micros = since.subsec_micros();
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
-}
-
-/// Converts a number of days since 1970 to year, month and day. This is the algorithm
-/// `civil_from_days` of Howard Hinnant. An era is 400 years, or 146,097 days. Internally a year
-/// begins in March, so that a leap day is its last day.
-fn date(days: u64) -> (u64, u64, u64) {
-    // Days since 1 March of the year 0.
-    let days = days + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+    humantime::format_rfc3339_micros(time.max(UNIX_EPOCH)).to_string()
 }
 
 /// An output cannot be opened.
@@ -409,19 +384,6 @@ mod tests {
         ] {
             let time = UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(7);
             assert_eq!(utc(time), expected);
-        }
-    }
-
-    #[test]
-    fn every_day_follows_the_one_before() {
-        let mut last = date(0);
-        for days in 1..60_000 {
-            let next = date(days);
-            let is_next_day = next == (last.0, last.1, last.2 + 1);
-            let is_next_month = next == (last.0, last.1 + 1, 1) && last.2 >= 28;
-            let is_next_year = next == (last.0 + 1, 1, 1) && (last.1, last.2) == (12, 31);
-            assert!(is_next_day || is_next_month || is_next_year, "{last:?} {next:?}");
-            last = next;
         }
     }
 

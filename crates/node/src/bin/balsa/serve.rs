@@ -175,6 +175,7 @@ async fn start(
         .election_timeout(settings.election_timeout)
         .pre_vote(settings.pre_vote)
         .change_policy(settings.change_policy)
+        .auth(settings.auth)
         .quota_bytes(settings.quota)
         .auto_compaction(settings.auto_compaction)
         .corruption_checks(settings.corruption_checks)
@@ -226,6 +227,9 @@ fn options(settings: &Settings) -> Options {
         has_gateway: settings.has_gateway,
         allowed_hosts: settings.allowed_hosts.clone(),
         allowed_origins: settings.allowed_origins.clone(),
+        jwt: settings.jwt.clone(),
+        has_cert_users: settings.has_cert_users,
+        audit_log: settings.audit_log.clone(),
         ..Options::default()
     }
 }

@@ -35,6 +35,7 @@ impl Client {
     /// state before the old one is deleted. What was freed until then stays free.
     /// [`Error::Storage`] if the disk fails, [`Error::Stopped`] if the node stops.
     pub async fn defragment(&self) -> Result<(), Error> {
+        self.authorize_root("").await?;
         let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
         let client = self.clone();
         let defragment = move || {

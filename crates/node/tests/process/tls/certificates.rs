@@ -38,6 +38,14 @@ impl Ca {
         ca
     }
 
+    /// A CA that this one has certified.
+    pub fn intermediate(&self, name: &str) -> Ca {
+        let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = CertifiedIssuer::signed_by(params, key, &self.issuer).expect("a certificate");
+        Ca { issuer, folder: self.folder.clone() }
+    }
+
     pub fn pem(&self) -> String {
         self.issuer.pem()
     }

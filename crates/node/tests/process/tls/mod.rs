@@ -274,3 +274,28 @@ async fn members_make_their_own_certificates() {
     assert!(is_answered(&cluster, &client_url(&cluster), "", &trusting("n1")));
     assert!(!is_answered(&cluster, &client_url(&cluster), "", &trusting("n2")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn intermediate_cas_work_over_ipv6_and_unix_sockets() {
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    let intermediate = cluster.use_mutual_tls().intermediate("intermediate");
+    for name in ["server", "chained", "unchained"] {
+        intermediate.issue(name, &["::1", "localhost"]);
+    }
+    for file in ["server.pem", "chained.pem"] {
+        let own = std::fs::read_to_string(cluster.folder().join(file)).expect("it was written");
+        intermediate.write(file, own + &intermediate.pem());
+    }
+    let free = std::net::TcpListener::bind("[::1]:0").and_then(|socket| socket.local_addr());
+    let url = format!("https://{}", free.expect("the machine has IPv6"));
+    let urls = format!("http://{},{url},unixs://@/socket", cluster.endpoints()[0]);
+    cluster.add_flags(
+        0,
+        &format!("--cert-file=@/server.pem --key-file=@/server.key --listen-client-urls={urls}"),
+    );
+    cluster.start_all().await;
+    for (url, options) in [(&*url, ""), ("https://localhost", "--unix-socket socket")] {
+        assert!(is_answered(&cluster, url, "chained", options));
+        assert!(!is_answered(&cluster, url, "unchained", options));
+    }
+}

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use balsa::api::Jwt;
 use balsa::driver::request::MAX_COMMAND_BYTES;
 use balsa::{
-    AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption, ListenAddress,
+    AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
+    ListenAddress,
 };
 
 use super::FlagError;
 use super::tls::{self, PortTls};
-use super::values::{Url, Values};
+use super::values::{Url, Values, parse_time};
 
 /// The maximum election timeout.
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
@@ -99,6 +101,14 @@ pub struct Settings {
     pub allowed_hosts: Vec<String>,
     /// The origins whose web pages may use HTTP; empty for all.
     pub allowed_origins: Vec<String>,
+    /// The settings of passwords and simple tokens.
+    pub auth: AuthSettings,
+    /// The keys for JSON Web Tokens. `None`: logins get simple tokens.
+    pub jwt: Option<Jwt>,
+    /// Whether the common name in a client's certificate is its user, for gRPC without a token.
+    pub has_cert_users: bool,
+    /// The file to which all checks of permissions are appended.
+    pub audit_log: Option<PathBuf>,
     /// The log level.
     pub log_level: tracing::level_filters::LevelFilter,
     /// The log format.
@@ -209,6 +219,12 @@ impl Settings {
             has_gateway: values.switch("enable-grpc-gateway")?,
             allowed_hosts: allowed_hosts(values),
             allowed_origins: allowed_origins(values)?,
+            auth: auth(values)?,
+            jwt: jwt(values)?,
+            has_cert_users: values.switch("client-cert-auth")?,
+            audit_log: Some(values.text("audit-log-path"))
+                .filter(|path| !path.is_empty())
+                .map(PathBuf::from),
             log_level: log_level(values)?,
             log_format: values.choose(
                 "log-format",
@@ -365,6 +381,53 @@ fn allowed_origins(values: &Values) -> Result<Vec<String>, FlagError> {
         Err(why) => Err(FlagError::invalid("cors", text, why)),
     };
     text.split(',').map(str::trim).map(check).collect()
+}
+
+/// As in etcd, values that make no sense mean the default.
+fn auth(values: &Values) -> Result<AuthSettings, FlagError> {
+    let mut settings = AuthSettings::default();
+    if let cost @ 4..=31 = values.number("bcrypt-cost")? {
+        settings.bcrypt_cost = cost as u32;
+    }
+    if let seconds @ 1.. = values.number("auth-token-ttl")? {
+        settings.token_ttl = Duration::from_secs(seconds);
+    }
+    Ok(settings)
+}
+
+/// Reads `--auth-token`, and the keys that it names. `None` for simple tokens.
+fn jwt(values: &Values) -> Result<Option<Jwt>, FlagError> {
+    let text = values.text("auth-token");
+    let invalid = |why: String| FlagError::invalid("auth-token", text, why);
+    let mut parts = text.split(',');
+    match parts.next() {
+        Some("simple") => return Ok(None),
+        Some("jwt") => {}
+        _ => return Err(invalid("it must begin with simple or jwt".to_owned())),
+    }
+    let (mut method, mut private, mut public, mut ttl) = (None, None, None, None);
+    for part in parts {
+        let (option, value) = match part.split_once('=') {
+            Some(("sign-method", value)) => (&mut method, value),
+            Some(("priv-key", value)) => (&mut private, value),
+            Some(("pub-key", value)) => (&mut public, value),
+            Some(("ttl", value)) => (&mut ttl, value),
+            _ => {
+                return Err(invalid(format!(
+                    "{part:?} is not sign-method=, priv-key=, pub-key= or ttl="
+                )));
+            }
+        };
+        if option.replace(value).is_some() {
+            return Err(invalid(format!("{part:?} repeats an option")));
+        }
+    }
+    let read = |file| std::fs::read(file).map_err(|error| invalid(format!("{file}: {error}")));
+    let (private, public) = (private.map(read).transpose()?, public.map(read).transpose()?);
+    let ttl = parse_time(ttl.unwrap_or("5m")).filter(|ttl| ttl.as_secs() > 0);
+    let ttl = ttl.ok_or_else(|| invalid("ttl must be 1s or more, such as 10m".to_owned()))?;
+    let jwt = Jwt::new(method.unwrap_or_default(), private.as_deref(), public.as_deref(), ttl);
+    jwt.map(Some).map_err(|error| invalid(error.to_string()))
 }
 
 fn log_level(values: &Values) -> Result<tracing::level_filters::LevelFilter, FlagError> {

@@ -4,6 +4,8 @@
 //! dash, the last of several equal flags counts, and flags may be before, between or after the
 //! arguments. Keys and values are bytes, independent of the locale.
 
+mod auth;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,6 +16,8 @@ use crate::go::{
     parse_bool as boolean, parse_duration as duration, parse_flag_int as number,
     parse_flag_uint as count,
 };
+
+pub use auth::{AuthCommand, RoleCommand, UserCommand};
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.
 #[derive(Debug, Parser)]
@@ -83,9 +87,13 @@ pub struct Globals {
     #[arg(long, global = true, allow_hyphen_values = true)]
     pub user: Option<String>,
 
-    /// Password of --user.
+    /// Password of --user. Without it, the password is asked for.
     #[arg(long, global = true, allow_hyphen_values = true)]
     pub password: Option<String>,
+
+    /// A JSON Web Token to authenticate with, instead of --user.
+    #[arg(long, global = true, value_name = "TOKEN", allow_hyphen_values = true)]
+    pub auth_jwt_token: Option<String>,
 
     /// The CAs that servers need a certificate from; by default those of the system.
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
@@ -131,10 +139,6 @@ pub struct IgnoredFlags {
 /// Flags that are known in order to be refused with a reason.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct UnsupportedFlags {
-    /// A token to authenticate with.
-    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
-    pub auth_jwt_token: Option<String>,
-
     /// A domain whose records name the servers.
     #[arg(short = 'd', long, global = true, hide = true, allow_hyphen_values = true)]
     pub discovery_srv: Option<String>,
@@ -169,6 +173,24 @@ pub enum Command {
     Endpoint(EndpointArgs),
     /// Shows the members of the cluster, and changes them.
     Member(MemberArgs),
+    /// Enables and disables authentication.
+    Auth {
+        /// What to do.
+        #[command(subcommand)]
+        command: Option<AuthCommand>,
+    },
+    /// Adds, shows, changes and deletes users.
+    User {
+        /// What to do.
+        #[command(subcommand)]
+        command: Option<UserCommand>,
+    },
+    /// Adds, shows and deletes roles, and changes their permissions.
+    Role {
+        /// What to do.
+        #[command(subcommand)]
+        command: Option<RoleCommand>,
+    },
     /// Prints a script that completes command lines in a shell.
     Completion(CompletionArgs),
     /// Transfers the leadership to another member.

@@ -4,6 +4,8 @@
 //! random commands to it and to [`KvStateMachine`](crate::KvStateMachine)
 //! (`tests/it/against_model.rs`). The simulator compares it with the responses to clients.
 
+mod users;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use raft_core::{Index, Membership, NodeId, Position};
 
 use crate::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::auth::{AuthError, Caller};
 use crate::check::{check_delete_range, check_grant, check_put, check_txn};
 use crate::error::KvError;
 use crate::request::{
@@ -22,6 +25,8 @@ use crate::response::{
     CompactResponse, DeleteRangeResponse, GrantLeaseResponse, KeyValue, PutResponse, RangeResponse,
     Response, ResponseOp, TxnResponse,
 };
+
+pub use users::Users;
 
 /// The naive store. It does not store the attributes of members.
 #[derive(Clone, Debug)]
@@ -38,6 +43,7 @@ pub struct Model {
     leases: BTreeMap<i64, Lease>,
     /// The replicated clock, which measures leases with a long TTL: the number of its ticks.
     ticks: u64,
+    users: Users,
 }
 
 /// A lease. Its keys are not listed here, since each key has the id of its lease.
@@ -73,6 +79,7 @@ impl Default for Model {
             removed: BTreeSet::new(),
             leases: BTreeMap::new(),
             ticks: 0,
+            users: Users::default(),
         }
     }
 }
@@ -200,6 +207,26 @@ impl Model {
         everything.into_iter().filter(|kv| kv.lease == lease).map(|kv| kv.key).collect()
     }
 
+    /// The users and roles.
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    /// As [`Model::apply`], if the caller may do it.
+    ///
+    /// # Errors
+    ///
+    /// Why it is refused. It changed nothing then.
+    pub fn apply_as(
+        &mut self,
+        caller: &Caller,
+        operation: &Operation,
+        at: Position,
+    ) -> Result<Response, KvError> {
+        self.check_caller(caller, operation)?;
+        self.apply(operation, at)
+    }
+
     /// Applies the command of the entry at a position.
     ///
     /// # Errors
@@ -251,6 +278,9 @@ impl Model {
                 let has_effect = request.term == at.term && self.pass_time(*request);
                 Response::LeaseTime { has_effect }
             }
+            Operation::Auth(change) => self.users.change(change).map(|()| Response::Auth)?,
+            Operation::Login { .. } if self.users.is_enabled() => Response::Login(at.index),
+            Operation::Login { .. } => return Err(AuthError::NotEnabled.into()),
         };
         self.revision = self.revision_so_far();
         Ok(response)
@@ -261,6 +291,8 @@ impl Model {
         match operation {
             Operation::SetMemberAttributes { .. }
             | Operation::Alarm(_)
+            | Operation::Auth(_)
+            | Operation::Login { .. }
             | Operation::RenewLease { .. }
             | Operation::LeaseTime(LeaseTimeRequest {
                 event: LeaseTimeEvent::Ticked { .. }, ..
@@ -460,7 +492,9 @@ fn may_put(operation: &Operation) -> bool {
         | Operation::Alarm(_)
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
-        | Operation::LeaseTime(_) => false,
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_)
+        | Operation::Login { .. } => false,
     }
 }
 

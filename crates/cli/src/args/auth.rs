@@ -1,0 +1,154 @@
+//! The subcommands of `auth`, `user` and `role`.
+
+use std::ffi::OsString;
+
+use clap::Subcommand;
+
+use crate::go::parse_bool as boolean;
+
+/// What can be done with authentication.
+#[derive(Clone, Debug, Subcommand)]
+pub enum AuthCommand {
+    /// Enables authentication. Add the user root first.
+    Enable {
+        /// The command takes no arguments: any word is an error.
+        #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Disables authentication.
+    Disable {
+        /// The command takes no arguments: any word is an error.
+        #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Shows whether authentication is enabled.
+    Status {
+        /// The command takes no arguments: any word is an error.
+        #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Any other word.
+    #[command(external_subcommand)]
+    Other(Vec<OsString>),
+}
+
+/// What can be done with users.
+#[derive(Clone, Debug, Subcommand)]
+pub enum UserCommand {
+    /// Adds a user.
+    Add {
+        /// The name, and perhaps the password.
+        #[arg(value_name = "USER[:PASSWORD]")]
+        words: Vec<OsString>,
+        /// Ask for the password twice. With false, read one word from standard input.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
+        interactive: bool,
+        /// The password.
+        #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+        new_user_password: String,
+        /// The user has no password, and needs a client certificate with its name.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        no_password: bool,
+    },
+    /// Deletes a user.
+    Delete {
+        /// The name of the user.
+        #[arg(value_name = "USER")]
+        words: Vec<OsString>,
+    },
+    /// Shows the roles of a user.
+    Get {
+        /// The name of the user.
+        #[arg(value_name = "USER")]
+        words: Vec<OsString>,
+        /// Show the permissions of the roles too.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        detail: bool,
+    },
+    /// Lists all users.
+    List {
+        /// The command takes no arguments: any word is an error.
+        #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Changes the password of a user.
+    Passwd {
+        /// The name of the user.
+        #[arg(value_name = "USER")]
+        words: Vec<OsString>,
+        /// Ask for the password twice. With false, read one word from standard input.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
+        interactive: bool,
+    },
+    /// Gives a role to a user.
+    GrantRole {
+        /// The user and the role.
+        #[arg(value_name = "USER ROLE")]
+        words: Vec<OsString>,
+    },
+    /// Takes a role from a user.
+    RevokeRole {
+        /// The user and the role.
+        #[arg(value_name = "USER ROLE")]
+        words: Vec<OsString>,
+    },
+    /// Any other word.
+    #[command(external_subcommand)]
+    Other(Vec<OsString>),
+}
+
+/// What can be done with roles.
+#[derive(Clone, Debug, Subcommand)]
+pub enum RoleCommand {
+    /// Adds a role.
+    Add {
+        /// The name of the role.
+        #[arg(value_name = "ROLE")]
+        words: Vec<OsString>,
+    },
+    /// Deletes a role.
+    Delete {
+        /// The name of the role.
+        #[arg(value_name = "ROLE")]
+        words: Vec<OsString>,
+    },
+    /// Shows the permissions of a role.
+    Get {
+        /// The name of the role.
+        #[arg(value_name = "ROLE")]
+        words: Vec<OsString>,
+    },
+    /// Lists all roles.
+    List {
+        /// The command takes no arguments: any word is an error.
+        #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Gives a role access to a key or a range of keys.
+    GrantPermission {
+        /// The role; read, write or readwrite; the key; the end of the range if it is one.
+        #[arg(value_name = "ROLE TYPE KEY RANGE_END")]
+        words: Vec<OsString>,
+        /// All keys that begin with the key.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        prefix: bool,
+        /// All keys from the key on, by byte order.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        from_key: bool,
+    },
+    /// Takes a permission from a role.
+    RevokePermission {
+        /// The role, and the keys as they were granted.
+        #[arg(value_name = "ROLE KEY RANGE_END")]
+        words: Vec<OsString>,
+        /// All keys that begin with the key.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        prefix: bool,
+        /// All keys from the key on, by byte order.
+        #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
+        from_key: bool,
+    },
+    /// Any other word.
+    #[command(external_subcommand)]
+    Other(Vec<OsString>),
+}

@@ -1,0 +1,304 @@
+//! `auth`, `user` and `role`: enables authentication, and manages users, roles and permissions.
+
+use std::ffi::OsString;
+
+use etcd_client::Channel;
+use prost::Message;
+use proto::authpb::{Permission, UserAddOptions, permission};
+use proto::etcdserverpb::{self as wire, auth_client::AuthClient};
+use tonic::Status;
+
+use super::{bad_arguments, bytes, header, print_help, print_response};
+use crate::args::{AuthCommand, Globals, RoleCommand, UserCommand};
+use crate::connection::{RequestKind, Servers};
+use crate::failure::Failure;
+use crate::go::prefix_end;
+use crate::print::{AuthAnswer, AuthContent, Output, Response, permitted_keys};
+use crate::settings::Settings;
+use crate::terminal;
+
+type Api = AuthClient<Channel>;
+
+/// Runs a subcommand of `auth`.
+///
+/// # Errors
+/// The arguments are wrong, or the server refuses.
+pub async fn run_auth(globals: &Globals, command: Option<AuthCommand>) -> Result<(), Failure> {
+    match command {
+        None => print_help(&["auth"], &[]),
+        Some(AuthCommand::Other(words)) => print_help(&["auth"], &words),
+        Some(AuthCommand::Enable { words }) => {
+            let [] = names(&words, "auth enable command does not accept any arguments")?;
+            enable(&mut Session::new(globals)?).await?;
+            terminal::print(b"Authentication Enabled\n")
+        }
+        Some(AuthCommand::Disable { words }) => {
+            let [] = names(&words, "auth disable command does not accept any arguments")?;
+            Session::new(globals)?.ask(Api::auth_disable, wire::AuthDisableRequest {}).await?;
+            terminal::print(b"Authentication Disabled\n")
+        }
+        Some(AuthCommand::Status { words }) => {
+            let [] = names(&words, "auth status command does not accept any arguments")?;
+            let mut session = Session::new(globals)?;
+            let found = session.ask(Api::auth_status, wire::AuthStatusRequest {}).await?;
+            session.print(&found, AuthContent::Status(found.enabled, found.auth_revision))
+        }
+    }
+}
+
+/// As in etcdctl, the user `root` gets the role `root` if it lacks it.
+async fn enable(session: &mut Session) -> Result<(), Failure> {
+    match session.ask(Api::auth_enable, wire::AuthEnableRequest {}).await {
+        Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
+        outcome => return outcome.map(drop),
+    }
+    let root = || "root".to_owned();
+    match session.ask(Api::role_add, wire::AuthRoleAddRequest { name: root() }).await {
+        Err(failure) if failure.message() != "etcdserver: role name already exists" => {
+            return Err(failure);
+        }
+        _ => {}
+    }
+    let grant = wire::AuthUserGrantRoleRequest { user: root(), role: root() };
+    session.ask(Api::user_grant_role, grant).await?;
+    session.ask(Api::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
+}
+
+/// Runs a subcommand of `user`.
+///
+/// # Errors
+/// The arguments are wrong, or the server refuses.
+pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result<(), Failure> {
+    let needs = |command, what| format!("user {command} requires {what} as its argument");
+    match command {
+        None => print_help(&["user"], &[]),
+        Some(UserCommand::Other(words)) => print_help(&["user"], &words),
+        Some(UserCommand::Add { words, interactive, new_user_password, no_password }) => {
+            let [word] = names(&words, &needs("add command", "user name"))?;
+            let (name, password) = match word.split_once(':') {
+                _ if no_password => (word, String::new()),
+                _ if !new_user_password.is_empty() => (word, new_user_password),
+                Some(("", _)) => return Err(bad_arguments("empty user name is not allowed")),
+                Some((name, password)) => (name.to_owned(), password.to_owned()),
+                None => (word.clone(), new_password(&word, interactive)?),
+            };
+            let (done, options) =
+                (format!("User {name} created"), Some(UserAddOptions { no_password }));
+            let request =
+                wire::AuthUserAddRequest { name, password, options, ..Default::default() };
+            change(globals, Api::user_add, request, done).await
+        }
+        Some(UserCommand::Delete { words }) => {
+            let [name] = names(&words, &needs("delete command", "user name"))?;
+            let done = format!("User {name} deleted");
+            change(globals, Api::user_delete, wire::AuthUserDeleteRequest { name }, done).await
+        }
+        Some(UserCommand::Get { words, detail }) => {
+            let [name] = names(&words, &needs("get command", "user name"))?;
+            Session::new(globals)?.show_user(name, detail).await
+        }
+        Some(UserCommand::List { words }) => {
+            let [] = names(&words, "user list command requires no arguments")?;
+            let mut session = Session::new(globals)?;
+            let found = session.ask(Api::user_list, wire::AuthUserListRequest {}).await?;
+            session.print(&found, AuthContent::Users(found.users.clone()))
+        }
+        Some(UserCommand::Passwd { words, interactive }) => {
+            let [name] = names(&words, &needs("passwd command", "user name"))?;
+            let password = new_password(&name, interactive)?;
+            let request =
+                wire::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+            change(globals, Api::user_change_password, request, "Password updated".into()).await
+        }
+        Some(UserCommand::GrantRole { words }) => {
+            let [user, role] = names(&words, &needs("grant command", "user name and role name"))?;
+            let done = format!("Role {role} is granted to user {user}");
+            let request = wire::AuthUserGrantRoleRequest { user, role };
+            change(globals, Api::user_grant_role, request, done).await
+        }
+        Some(UserCommand::RevokeRole { words }) => {
+            let [name, role] = names(&words, &needs("revoke-role", "user name and role name"))?;
+            let done = format!("Role {role} is revoked from user {name}");
+            let request = wire::AuthUserRevokeRoleRequest { name, role };
+            change(globals, Api::user_revoke_role, request, done).await
+        }
+    }
+}
+
+fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
+    let password = match is_interactive {
+        true => terminal::ask_password(&format!("Password of {name}: "))?,
+        false => terminal::read_password_line()?.split_whitespace().take(1).collect(),
+    };
+    if password.is_empty() {
+        return Err(bad_arguments("empty password"));
+    }
+    let again = format!("Type password of {name} again for confirmation: ");
+    if is_interactive && terminal::ask_password(&again)? != password {
+        return Err(bad_arguments("given passwords are different"));
+    }
+    Ok(password)
+}
+
+/// Runs a subcommand of `role`.
+///
+/// # Errors
+/// The arguments are wrong, or the server refuses.
+pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result<(), Failure> {
+    let needs = |command, what| format!("role {command} command requires {what} as its argument");
+    match command {
+        None => print_help(&["role"], &[]),
+        Some(RoleCommand::Other(words)) => print_help(&["role"], &words),
+        Some(RoleCommand::Add { words }) => {
+            let [name] = names(&words, &needs("add", "role name"))?;
+            let done = format!("Role {name} created");
+            change(globals, Api::role_add, wire::AuthRoleAddRequest { name }, done).await
+        }
+        Some(RoleCommand::Delete { words }) => {
+            let [role] = names(&words, &needs("delete", "role name"))?;
+            let done = format!("Role {role} deleted");
+            change(globals, Api::role_delete, wire::AuthRoleDeleteRequest { role }, done).await
+        }
+        Some(RoleCommand::Get { words }) => {
+            let [role] = names(&words, &needs("get", "role name"))?;
+            Session::new(globals)?.show_role(role).await
+        }
+        Some(RoleCommand::List { words }) => {
+            let [] = names(&words, "role list command requires no arguments")?;
+            let mut session = Session::new(globals)?;
+            let found = session.ask(Api::role_list, wire::AuthRoleListRequest {}).await?;
+            session.print(&found, AuthContent::Roles(found.roles.clone()))
+        }
+        Some(RoleCommand::GrantPermission { words, prefix, from_key }) => {
+            let [name, kind, key, rest @ ..] = &words[..] else {
+                let what = "role name, permission type, and key [endkey]";
+                return Err(bad_arguments(&needs("grant", what)));
+            };
+            let (name, kind) = (text(name), text(kind));
+            let Some(kind) = permission::Type::from_str_name(&kind.to_uppercase()) else {
+                let failure = bad_arguments(&format!("invalid permission type: {kind}"));
+                return Err(failure.with_hint("it must be read, write or readwrite"));
+            };
+            let perm =
+                Some(Permission { perm_type: kind.into(), ..keys(key, rest, prefix, from_key)? });
+            let done = format!("Role {name} updated");
+            let request = wire::AuthRoleGrantPermissionRequest { name, perm };
+            change(globals, Api::role_grant_permission, request, done).await
+        }
+        Some(RoleCommand::RevokePermission { words, prefix, from_key }) => {
+            let [role, first, rest @ ..] = &words[..] else {
+                return Err(bad_arguments(&needs(
+                    "revoke-permission",
+                    "role name and key [endkey]",
+                )));
+            };
+            let Permission { key, range_end, .. } = keys(first, rest, prefix, from_key)?;
+            let (role, shown) = (text(role), permitted_keys(&bytes(first), &range_end));
+            let kind = if range_end.is_empty() { "key" } else { "range" };
+            let done = format!("Permission of {kind} {shown} is revoked from role {role}");
+            let request = wire::AuthRoleRevokePermissionRequest { role, key, range_end };
+            change(globals, Api::role_revoke_permission, request, done).await
+        }
+    }
+}
+
+/// A permission for the keys that arguments and flags name. An empty key is the smallest one.
+fn keys(
+    key: &OsString,
+    rest: &[OsString],
+    prefix: bool,
+    from_key: bool,
+) -> Result<Permission, Failure> {
+    let key = bytes(key);
+    let range_end = match (rest.first(), prefix, from_key) {
+        (None, false, false) => Ok(Vec::new()),
+        (Some(end), false, false) => Ok(bytes(end)),
+        (None, true, false) => Ok(prefix_end(&key).unwrap_or_else(|| vec![0])),
+        (None, false, true) => Ok(vec![0]),
+        (None, true, true) => Err("--from-key and --prefix flags are mutually exclusive"),
+        (Some(_), true, _) => Err("unexpected endkey argument with --prefix flag"),
+        (Some(_), false, true) => Err("unexpected endkey argument with --from-key flag"),
+    };
+    let key = if key.is_empty() { vec![0] } else { key };
+    Ok(Permission {
+        perm_type: 0,
+        key: key.into(),
+        range_end: range_end.map_err(bad_arguments)?.into(),
+    })
+}
+
+/// Exactly `N` arguments, or an error with this message.
+fn names<const N: usize>(words: &[OsString], message: &str) -> Result<[String; N], Failure> {
+    words.iter().map(text).collect::<Vec<_>>().try_into().map_err(|_| bad_arguments(message))
+}
+
+fn text(word: &OsString) -> String {
+    word.to_string_lossy().into_owned()
+}
+
+/// Makes a change, and prints the response. `done` is its text in the format `simple`.
+async fn change<Q: Clone, A: Message>(
+    globals: &Globals,
+    method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<A>, Status>,
+    request: Q,
+    done: String,
+) -> Result<(), Failure> {
+    let mut session = Session { kind: RequestKind::Write, ..Session::new(globals)? };
+    session.output.refuse_table()?;
+    let answer = session.ask(method, request).await?;
+    session.print(&answer, AuthContent::Done(done))
+}
+
+/// The connection and the output of one command.
+struct Session {
+    servers: Servers,
+    output: Output,
+    kind: RequestKind,
+}
+
+impl Session {
+    fn new(globals: &Globals) -> Result<Session, Failure> {
+        let settings = Settings::resolve(globals)?;
+        let servers = Servers::new(&settings, &settings.endpoints)?;
+        Ok(Session { servers, output: settings.output, kind: RequestKind::Repeatable })
+    }
+
+    async fn ask<Q: Clone, A>(
+        &mut self,
+        method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<A>, Status>,
+        request: Q,
+    ) -> Result<A, Failure> {
+        let asked = self.servers.request(self.kind, async |connection| {
+            Ok(method(&mut Api::new(connection.channel), request.clone()).await?.into_inner())
+        });
+        asked.await
+    }
+
+    async fn show_user(&mut self, name: String, with_permissions: bool) -> Result<(), Failure> {
+        let found =
+            self.ask(Api::user_get, wire::AuthUserGetRequest { name: name.clone() }).await?;
+        if !with_permissions {
+            return self.print(&found, AuthContent::User(name, found.roles.clone()));
+        }
+        terminal::print(format!("User: {name}\n").as_bytes())?;
+        for role in found.roles {
+            terminal::print(b"\n")?;
+            self.show_role(role).await?;
+        }
+        Ok(())
+    }
+
+    async fn show_role(&mut self, role: String) -> Result<(), Failure> {
+        let found =
+            self.ask(Api::role_get, wire::AuthRoleGetRequest { role: role.clone() }).await?;
+        self.print(&found, AuthContent::Role(role, found.perm.clone()))
+    }
+
+    fn print(&self, response: &impl Message, content: AuthContent) -> Result<(), Failure> {
+        let protobuf = response.encode_to_vec();
+        // The header is the first field of all responses, and the only one of this type.
+        let first = wire::AuthEnableResponse::decode(&protobuf[..]).unwrap_or_default();
+        let answer = AuthAnswer { header: first.header.map(header), content, protobuf };
+        print_response(&Response::Auth(answer), self.output)
+    }
+}

@@ -1,0 +1,306 @@
+//! What each request needs, and whether a caller has it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_storage::{StateView, StorageError};
+
+use super::{AuthError, AuthState, Caller, ROOT, User, refuse_if};
+use crate::error::Failed;
+use crate::lease;
+use crate::request::{DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest};
+
+/// What is done with keys. The numbers are etcd's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Access {
+    /// Read, compare and watch them.
+    Read = 0,
+    /// Put and delete them.
+    Write = 1,
+    /// Both.
+    ReadWrite = 2,
+}
+
+impl Access {
+    /// The name in etcdctl's commands.
+    pub fn name(self) -> &'static str {
+        match self {
+            Access::Read => "read",
+            Access::Write => "write",
+            Access::ReadWrite => "readwrite",
+        }
+    }
+
+    /// `Read`, `Write` or both of them. Each may be permitted by another role.
+    fn parts(self) -> &'static [Access] {
+        match self {
+            Access::Read => &[Access::Read],
+            Access::Write => &[Access::Write],
+            Access::ReadWrite => &[Access::Read, Access::Write],
+        }
+    }
+}
+
+/// What a role may do with some keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Permission {
+    /// What it may do.
+    pub access: Access,
+    /// With which keys.
+    pub range: KeyRange,
+}
+
+/// A list of permissions that users can be given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Role {
+    permissions: Vec<Permission>,
+    /// The keys that may be read, and those that may be written.
+    keys: [KeySet; 2],
+}
+
+impl Role {
+    pub(crate) fn new(mut permissions: Vec<Permission>) -> Role {
+        permissions.sort_by(|one, other| one.range.key.cmp(&other.range.key));
+        let keys = [Access::Read, Access::Write].map(|access| {
+            let permitted = permissions.iter().filter(|it| it.access.parts().contains(&access));
+            permitted.map(|permission| Interval::of(&permission.range)).collect()
+        });
+        Role { permissions, keys }
+    }
+
+    /// The permissions, ordered by their first keys.
+    pub fn permissions(&self) -> &[Permission] {
+        &self.permissions
+    }
+}
+
+/// What a request needs, in addition to a caller who is not anonymous.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// The role `root`.
+    Root,
+    /// Access to the whole range, whether or not its keys exist.
+    Keys(Access, KeyRange),
+    /// Access to all keys that this lease has.
+    LeaseKeys(Access, i64),
+    /// Read access to all keys that have a lease. This is not cheap to check.
+    AllLeaseKeys,
+}
+
+/// What an operation needs.
+pub fn needs(operation: &Operation) -> Vec<Need> {
+    match operation {
+        Operation::Put(put) => needs_of_put(put).collect(),
+        Operation::DeleteRange(deletion) => vec![need_of_deletion(deletion)],
+        Operation::Txn(txn) => needs_of_txn(txn),
+        Operation::RevokeLease { lease } | Operation::RenewLease { lease, .. } => {
+            vec![Need::LeaseKeys(Access::Write, *lease)]
+        }
+        Operation::GrantLease(_) | Operation::Login { .. } => Vec::new(),
+        Operation::Compact(_)
+        | Operation::SetMemberAttributes { .. }
+        | Operation::Alarm(_)
+        | Operation::LeaseTime(_)
+        | Operation::Auth(_) => vec![Need::Root],
+    }
+}
+
+/// What a transaction needs. Comparisons count as reads, since their results reveal values. Both
+/// branches count, whichever is executed.
+pub fn needs_of_txn(txn: &TxnRequest) -> Vec<Need> {
+    let read = |range: &KeyRange| Need::Keys(Access::Read, range.clone());
+    let mut needs: Vec<Need> = txn.compare.iter().map(|compare| read(&compare.range)).collect();
+    for step in txn.success.iter().chain(&txn.failure) {
+        match step {
+            RequestOp::Range(request) => needs.push(read(&request.range)),
+            RequestOp::Put(put) => needs.extend(needs_of_put(put)),
+            RequestOp::DeleteRange(deletion) => needs.push(need_of_deletion(deletion)),
+            RequestOp::Txn(nested) => needs.extend(needs_of_txn(nested)),
+        }
+    }
+    needs
+}
+
+/// A put needs the other keys of its lease too. Otherwise anybody could add a key to the lease of
+/// another user, who could then neither renew nor revoke it.
+fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = Need> {
+    let key = Need::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
+    let lease = (put.lease != 0).then_some(Need::LeaseKeys(Access::Write, put.lease));
+    [key].into_iter().chain(lease)
+}
+
+fn need_of_deletion(deletion: &DeleteRangeRequest) -> Need {
+    Need::Keys(write_access(deletion.prev_kv), deletion.range.clone())
+}
+
+fn write_access(returns_previous: bool) -> Access {
+    if returns_previous { Access::ReadWrite } else { Access::Write }
+}
+
+impl AuthState {
+    /// Whether the requests of this caller have to be checked.
+    pub fn restricts(&self, caller: &Caller) -> bool {
+        self.status.is_enabled && *caller != Caller::Node
+    }
+
+    /// The user that a caller is. `None` if there is none with that name.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login has ended.
+    pub fn user_of(&self, caller: &Caller) -> Result<Option<&User>, AuthError> {
+        let Caller::User { name, auth_revision } = caller else { return Err(AuthError::EmptyUser) };
+        let user = self.users.get(name);
+        // Any change may have been the deletion of a user who does not exist now.
+        let valid_from = user.map_or(self.status.revision, |user| user.password_set_at);
+        let valid_from = valid_from.max(self.status.disabled_at);
+        refuse_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
+        Ok(user)
+    }
+
+    /// Checks that a caller has all that a request needs. The view has the keys of leases.
+    pub(crate) fn authorize(
+        &self,
+        view: &dyn StateView,
+        caller: &Caller,
+        needs: &[Need],
+    ) -> Result<(), Failed> {
+        if !self.restricts(caller) {
+            return Ok(());
+        }
+        let user = self.user_of(caller)?;
+        if user.is_some_and(|user| user.roles.contains(ROOT)) {
+            return Ok(());
+        }
+        let roles = user.into_iter().flat_map(|user| &user.roles);
+        let roles = roles.filter_map(|name| self.roles.get(name)).collect();
+        let mut keys = UserKeys { roles, of_all_roles: [None, None] };
+        let mut checked_leases = BTreeSet::new();
+        for need in needs {
+            let is_met = match need {
+                Need::Root if user.is_none() => return Err(AuthError::UserNotFound.into()),
+                Need::Root => false,
+                Need::Keys(access, range) => keys.include(*access, &Interval::of(range)),
+                Need::LeaseKeys(access, id) => {
+                    !checked_leases.insert((access, id))
+                        || keys.include_lease(view, *access, *id)?
+                }
+                Need::AllLeaseKeys => keys.include_all_leases(view)?,
+            };
+            refuse_if(!is_met, AuthError::PermissionDenied)?;
+        }
+        Ok(())
+    }
+}
+
+/// The keys to which a user has access.
+struct UserKeys<'a> {
+    roles: Vec<&'a Role>,
+    /// As [`Role::keys`], for all roles together. Computed only if no single role is enough.
+    of_all_roles: [Option<KeySet>; 2],
+}
+
+impl UserKeys<'_> {
+    fn of_all_roles(&mut self, part: Access) -> &KeySet {
+        let intervals = self.roles.iter().flat_map(|role| &role.keys[part as usize].0);
+        self.of_all_roles[part as usize].get_or_insert_with(|| intervals.cloned().collect())
+    }
+
+    fn include(&mut self, access: Access, interval: &Interval) -> bool {
+        access.parts().iter().all(|&part| {
+            self.roles.iter().any(|role| role.keys[part as usize].contains(interval))
+                || self.of_all_roles(part).contains(interval)
+        })
+    }
+
+    /// This looks for keys of the lease between the permissions. So its cost depends on the number
+    /// of permissions, and not on that of the keys, of which a lease may have a million.
+    fn include_lease(
+        &mut self,
+        view: &dyn StateView,
+        access: Access,
+        id: i64,
+    ) -> Result<bool, StorageError> {
+        if lease::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
+            return Ok(true);
+        }
+        for &part in access.parts() {
+            for (start, end) in self.of_all_roles(part).gaps() {
+                if lease::keys_between(view, id, start, end).next().transpose()?.is_some() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn include_all_leases(&mut self, view: &dyn StateView) -> Result<bool, StorageError> {
+        for key in lease::keys_of_all(view) {
+            if !self.include(Access::Read, &Interval::of(&KeyRange::single(key?))) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The keys from `start` up to, not including, `end`. Never empty.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Interval {
+    start: Bytes,
+    end: End,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Bytes),
+    Unbounded,
+}
+
+impl Interval {
+    /// A range that ends before it begins counts as its first key.
+    fn of(range: &KeyRange) -> Interval {
+        let end = if range.is_single() || range.is_empty() {
+            End::Before([&range.key[..], b"\0"].concat().into())
+        } else {
+            range.end().map_or(End::Unbounded, |_| End::Before(range.range_end.clone()))
+        };
+        Interval { start: range.key.clone(), end }
+    }
+}
+
+/// Intervals in order, with at least one key between any two.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct KeySet(Vec<Interval>);
+
+impl KeySet {
+    fn contains(&self, interval: &Interval) -> bool {
+        let after = self.0.partition_point(|own| own.start <= interval.start);
+        self.0[..after].last().is_some_and(|own| interval.end <= own.end)
+    }
+
+    /// The starts and ends of the ranges that are not in the set.
+    fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        let starts = self.0.iter().filter_map(|interval| match &interval.end {
+            End::Before(key) => Some(&key[..]),
+            End::Unbounded => None,
+        });
+        let ends = self.0.iter().map(|interval| Some(&interval.start[..]));
+        [&b""[..]].into_iter().chain(starts).zip(ends.chain([None]))
+    }
+}
+
+impl FromIterator<Interval> for KeySet {
+    fn from_iter<I: IntoIterator<Item = Interval>>(intervals: I) -> KeySet {
+        let mut merged: Vec<Interval> = Vec::new();
+        for next in intervals.into_iter().collect::<BTreeSet<_>>() {
+            match merged.last_mut() {
+                Some(last) if End::Before(next.start.clone()) <= last.end => {
+                    last.end = next.end.max(last.end.clone());
+                }
+                _ => merged.push(next),
+            }
+        }
+        KeySet(merged)
+    }
+}

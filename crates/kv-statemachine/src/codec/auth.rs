@@ -1,0 +1,141 @@
+//! The encoding of users, roles and permissions: in commands, in rows of the state, and in the API.
+//!
+//! Decoded bytes are copied. They stay in memory for long, and a slice would keep its whole message
+//! there.
+
+use bytes::Bytes;
+use prost::Message;
+use proto::balsa::kv::v1::auth_change::{Change, Password};
+use proto::balsa::kv::v1::{self as wire, command};
+use proto::{authpb, etcdserverpb as etcd};
+
+use crate::auth::{Access, AuthChange, AuthError, AuthStatus, Caller, Permission, Role, User};
+use crate::error::KvError;
+use crate::request::KeyRange;
+
+/// Encodes a permission.
+pub fn permission_message(permission: &Permission) -> authpb::Permission {
+    let KeyRange { key, range_end } = permission.range.clone();
+    authpb::Permission { perm_type: permission.access as i32, key, range_end }
+}
+
+/// Decodes a permission.
+///
+/// # Errors
+///
+/// If it is missing, or its type is unknown.
+pub fn read_permission(message: Option<&authpb::Permission>) -> Result<Permission, AuthError> {
+    let message = message.ok_or(AuthError::PermissionNotGiven)?;
+    let mut known = [Access::Read, Access::Write, Access::ReadWrite].into_iter();
+    let access = known.find(|access| *access as i32 == message.perm_type);
+    let range = KeyRange::between(message.key.to_vec(), message.range_end.to_vec());
+    Ok(Permission { access: access.ok_or(AuthError::InvalidChange)?, range })
+}
+
+pub(super) fn caller_message(caller: &Caller) -> Option<command::Caller> {
+    match caller.clone() {
+        Caller::Anonymous => None,
+        Caller::Node => Some(command::Caller::Node(true)),
+        Caller::User { name, auth_revision } => {
+            Some(command::Caller::User(wire::UserCaller { name, auth_revision }))
+        }
+    }
+}
+
+pub(super) fn read_caller(message: Option<command::Caller>) -> Caller {
+    match message {
+        None | Some(command::Caller::Node(false)) => Caller::Anonymous,
+        Some(command::Caller::Node(true)) => Caller::Node,
+        Some(command::Caller::User(wire::UserCaller { name, auth_revision })) => {
+            Caller::User { name, auth_revision }
+        }
+    }
+}
+
+pub(super) fn change_message(change: &AuthChange) -> wire::AuthChange {
+    let change = match change.clone() {
+        AuthChange::SetEnabled(enables) => Change::SetEnabled(enables),
+        AuthChange::AddUser { user, password_hash } => {
+            Change::AddUser(Password { user, hash: password_hash })
+        }
+        AuthChange::DeleteUser { user } => Change::DeleteUser(user),
+        AuthChange::ChangePassword { user, password_hash } => {
+            Change::ChangePassword(Password { user, hash: Some(password_hash) })
+        }
+        AuthChange::GrantRole { user, role } => {
+            Change::GrantRole(etcd::AuthUserGrantRoleRequest { user, role })
+        }
+        AuthChange::RevokeRole { user, role } => {
+            Change::RevokeRole(etcd::AuthUserRevokeRoleRequest { name: user, role })
+        }
+        AuthChange::AddRole { role } => Change::AddRole(role),
+        AuthChange::DeleteRole { role } => Change::DeleteRole(role),
+        AuthChange::GrantPermission { role, permission } => {
+            let perm = Some(permission_message(&permission));
+            Change::GrantPermission(etcd::AuthRoleGrantPermissionRequest { name: role, perm })
+        }
+        AuthChange::RevokePermission { role, range: KeyRange { key, range_end } } => {
+            Change::RevokePermission(etcd::AuthRoleRevokePermissionRequest { role, key, range_end })
+        }
+    };
+    wire::AuthChange { change: Some(change) }
+}
+
+pub(super) fn read_change(message: wire::AuthChange) -> Result<AuthChange, KvError> {
+    let copy = |hash: Option<Bytes>| hash.as_deref().map(Bytes::copy_from_slice);
+    Ok(match message.change.ok_or(KvError::BadCommand)? {
+        Change::SetEnabled(enables) => AuthChange::SetEnabled(enables),
+        Change::AddUser(Password { user, hash }) => {
+            AuthChange::AddUser { user, password_hash: copy(hash) }
+        }
+        Change::DeleteUser(user) => AuthChange::DeleteUser { user },
+        Change::ChangePassword(Password { user, hash }) => {
+            AuthChange::ChangePassword { user, password_hash: copy(hash).unwrap_or_default() }
+        }
+        Change::GrantRole(it) => AuthChange::GrantRole { user: it.user, role: it.role },
+        Change::RevokeRole(it) => AuthChange::RevokeRole { user: it.name, role: it.role },
+        Change::AddRole(role) => AuthChange::AddRole { role },
+        Change::DeleteRole(role) => AuthChange::DeleteRole { role },
+        Change::GrantPermission(etcd::AuthRoleGrantPermissionRequest { name, perm }) => {
+            AuthChange::GrantPermission { role: name, permission: read_permission(perm.as_ref())? }
+        }
+        Change::RevokePermission(it) => {
+            let range = KeyRange::between(it.key, it.range_end);
+            AuthChange::RevokePermission { role: it.role, range }
+        }
+    })
+}
+
+pub(crate) fn status_row(status: &AuthStatus) -> Bytes {
+    let AuthStatus { is_enabled, revision, disabled_at } = *status;
+    wire::AuthStatusRow { enabled: is_enabled, revision, disabled_at }.encode_to_vec().into()
+}
+
+pub(crate) fn read_status_row(row: &[u8]) -> Option<AuthStatus> {
+    let wire::AuthStatusRow { enabled, revision, disabled_at } = Message::decode(row).ok()?;
+    // No store reaches a higher number. Further counting would overflow.
+    let is_possible = (1..1 << 62).contains(&revision);
+    is_possible.then_some(AuthStatus { is_enabled: enabled, revision, disabled_at })
+}
+
+pub(crate) fn user_row(user: &User) -> Bytes {
+    let User { password_hash, password_set_at, roles } = user.clone();
+    let roles = roles.into_iter().collect();
+    wire::UserRow { password_hash, password_set_at, roles }.encode_to_vec().into()
+}
+
+pub(crate) fn read_user_row(row: &[u8]) -> Option<User> {
+    let wire::UserRow { password_hash, password_set_at, roles } = Message::decode(row).ok()?;
+    Some(User { password_hash, password_set_at, roles: roles.into_iter().collect() })
+}
+
+pub(crate) fn role_row(role: &Role) -> Bytes {
+    let permissions = role.permissions().iter().map(permission_message).collect();
+    wire::RoleRow { permissions }.encode_to_vec().into()
+}
+
+pub(crate) fn read_role_row(row: &[u8]) -> Option<Role> {
+    let wire::RoleRow { permissions } = Message::decode(row).ok()?;
+    let permissions = permissions.iter().map(|message| read_permission(Some(message)).ok());
+    permissions.collect::<Option<_>>().map(Role::new)
+}

@@ -1,0 +1,311 @@
+//! The attacks of the table in `docs/security.md`.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Instant;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+
+use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
+use crate::harness::{STEP_TIMEOUT, balsa, etcd_tools};
+
+const READ: &str = "Range {key: app/k}";
+const DENIED: &str = "permission denied";
+const INVALID: &str = "invalid auth token";
+
+/// Runs a command in a folder. Returns all its output.
+fn shell(folder: &Path, command: &str) -> String {
+    let output = Command::new("sh").args(["-c", command]).current_dir(folder).output();
+    let output = output.expect("there is a shell");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_refuses_callers_without_a_valid_token() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    // `against_etcd` has these three, and users who lack permissions.
+    let is_open = |name: &&str| ["Authenticate", "AuthStatus", "Watch"].contains(name);
+    for name in METHODS.iter().map(|method| method.name()).filter(|name| !is_open(name)) {
+        anonymous.is_refused(&format!("{name} {{}}"), "user name is empty").await;
+        anonymous.with_token("a.99999").is_refused(&format!("{name} {{}}"), INVALID).await;
+    }
+    anonymous.login("ann").await.is_refused("Prefixes {}", DENIED).await;
+    let curl = format!("curl -s --noproxy '*' -w %{{http_code}} {}", cluster.endpoints()[0]);
+    for page in ["health", "livez", "readyz", "version", "metrics"] {
+        assert!(shell(cluster.folder(), &format!("{curl}/{page}")).ends_with("200"), "{page}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_reaches_beyond_the_granted_keys() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
+    root.run("LeaseGrant {ID: 1, TTL: 900}\nPut {key: secret, value: v, lease: 1}").await;
+    let before = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
+    let attacks = "
+        Range {key: app/z, range_end: t}
+        RangeStream {key: r, range_end: t}
+        DeleteRange {key: app/z, range_end: t}
+        Txn {compare: [{key: secret, target: VALUE, value: v}]}
+        Txn {success: [{request_txn: {compare: [{key: r, range_end: t}]}}]}
+        Txn {success: [{request_txn: {failure: [{request_put: {key: secret}}]}}]}
+        Txn {success: [{request_put: {key: app/k, lease: 1}}]}
+        Put {key: w, prev_kv: true}
+        LeaseRevoke {ID: 1}
+        LeaseKeepAlive {ID: 1}
+        LeaseTimeToLive {ID: 1, keys: true}
+        Unlock {key: secret}
+        UserGrantRole {user: ann, role: root}";
+    ann.is_refused(attacks, DENIED).await;
+    let after = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
+    // The clock of long leases may have made a tick.
+    let index = |index: Value| index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("one");
+    assert!(index(after) <= index(before) + 1, "refused writes are not in the log");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_does_not_outlive_its_permission() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    cluster.start_all().await;
+    let watch = async |caller: &Caller, key: &str| {
+        let opened = caller.open(&format!("Watch {{create_request: {{key: {key}}}}}")).await;
+        let mut answers = opened.expect("it opens");
+        assert_eq!(next(&mut answers).await.expect("it is created")["canceled"], Value::Null);
+        answers
+    };
+    let anonymous = Caller::at(&cluster, 0).await;
+    let mut early = watch(&anonymous, "r").await;
+    anonymous.run(USERS).await;
+    assert_eq!(next(&mut early).await.unwrap_err(), "Unavailable: etcdserver: user name is empty");
+
+    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
+    let (mut lost, mut kept) = (watch(&ann, "r").await, watch(&ann, "app/k").await);
+    root.run("Put {key: r/1}").await;
+    let mut observed = ann.open("Observe {name: r}").await.expect("it opens");
+    next(&mut observed).await.expect("there is a leader");
+    root.run("RoleRevokePermission {role: app, key: r, range_end: s}").await;
+    root.run("Put {key: r}\nPut {key: r/1}\nPut {key: app/k}").await;
+    let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+    assert_eq!(next(&mut lost).await.expect("it answers")["cancelReason"], reason);
+    assert!(next(&mut observed).await.unwrap_err().ends_with(DENIED));
+    assert!(next(&mut kept).await.expect("it continues")["events"].is_array());
+
+    root.run("UserChangePassword {name: ann, password: new}").await;
+    assert!(next(&mut kept).await.unwrap_err().starts_with("Unavailable"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_ends_with_its_password_and_its_user() {
+    for (flags, why) in [("", INVALID), (HS256, "revision of auth store is old")] {
+        let mut cluster = unstarted(&balsa(), 3, flags);
+        let anonymous = start_with_users(&mut cluster).await;
+        let root = anonymous.login("root").await;
+        for change in [
+            "UserChangePassword {name: ann, password: pw}",
+            "UserDelete {name: ann}\nUserAdd {name: ann, password: pw}\nUserGrantRole {user: ann, role: root}",
+            "AuthDisable {}\nAuthEnable {}",
+        ] {
+            let token = anonymous.login("ann").await.token;
+            let ann = Caller { token, ..Caller::at(&cluster, 1).await };
+            ann.run(READ).await;
+            root.run(change).await;
+            Caller::at(&cluster, 1).await.run("AuthStatus {}").await;
+            ann.is_refused("Range {key: app/k}\nPut {key: w}\nUserList {}\nStatus {}", why).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_keeps_the_users_and_no_disk_has_a_token_or_a_password() {
+    let mut cluster = unstarted(&balsa(), 1, "--audit-log-path=@/audit --log-level=debug");
+    let root = start_with_users(&mut cluster).await.login("root").await;
+    root.run("UserAdd {name: findable, password: unfindable}").await;
+    root.run("Authenticate {name: findable, password: unfindable}").await;
+    cluster.kill_node(0);
+    let token = root.token.expect("it has one");
+    let files_with =
+        |text: &str| shell(cluster.folder(), &format!("grep -rlF --exclude='*ballast*' {text} ."));
+    assert_ne!(files_with("findable"), "");
+    assert_eq!([files_with("unfindable"), files_with(&token[..32])], ["", ""]);
+
+    cluster.process(0).start().expect("it starts");
+    cluster.wait_for_log_lines(0, &["ready to serve client requests"], 2).await;
+    let anonymous = Caller::at(&cluster, 0).await;
+    anonymous.is_refused(READ, "user name is empty").await;
+    anonymous.with_token(&token).is_refused(READ, INVALID).await;
+    anonymous.login("ann").await.run(READ).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_jwts_are_refused() {
+    let mut cluster = unstarted(&balsa(), 1, HS256);
+    let anonymous = start_with_users(&mut cluster).await;
+    let now = get_current_timestamp();
+    let sign = |algorithm, secret: &[u8], (name, value): (&str, Value)| {
+        let mut claims = json!({ "username": "root", "revision": 10, "exp": now + 900 });
+        claims[name] = value;
+        let key = EncodingKey::from_secret(secret).expect("it is long enough");
+        jsonwebtoken::encode(&Header::new(algorithm), &claims, &key).expect("it is signed")
+    };
+    let with = |name, value: Value| sign(Algorithm::HS256, SECRET, (name, value));
+    let valid = with("iat", now.into());
+    anonymous.with_token(&valid).run(READ).await;
+    let none = BASE64_URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
+    let parts: Vec<&str> = valid.split('.').collect();
+    for forged in [
+        format!("{none}.{}.", parts[1]),
+        format!("{}.{}.", parts[0], parts[1]),
+        sign(Algorithm::HS256, &[7; 64], ("iat", now.into())),
+        sign(Algorithm::HS384, SECRET, ("iat", now.into())),
+        with("exp", (now - 1).into()),
+        with("exp", "never".into()),
+        with("nbf", (now + 900).into()),
+        with("iat", (now + 900).into()),
+        with("revision", 11.into()),
+        with("revision", Value::Null),
+        with("username", "".into()),
+    ] {
+        anonymous.with_token(&forged).is_refused("Range {key: a}\nUserList {}", INVALID).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
+    for (method, make_key, public) in [
+        ("RS256", "genrsa -traditional", "req -x509 -subj /CN=a -key"),
+        ("PS512", "genrsa", "pkey -pubout -in"),
+        ("ES256", "ecparam -name prime256v1 -genkey -noout", "pkey -pubout -in"),
+        ("ES384", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384", ""),
+        ("EdDSA", "genpkey -algorithm ed25519", "pkey -pubout -in"),
+        ("HS256", "rand -hex 8", ""),
+    ] {
+        let keys = tempfile::tempdir().expect("a folder");
+        let folder = keys.path().display();
+        let mut flag = format!("--auth-token=jwt,sign-method={method},priv-key={folder}/key");
+        println!("{}", shell(keys.path(), &format!("openssl {make_key} >key")));
+        if !public.is_empty() {
+            println!("{}", shell(keys.path(), &format!("openssl {public} key >public")));
+            flag += &format!(",pub-key={folder}/public");
+        }
+        let mut token = None;
+        for program in [balsa(), etcd_tools().join("etcd"), balsa()] {
+            let mut cluster = unstarted(&program, 1, &flag);
+            let ann = start_with_users(&mut cluster).await.login("ann").await;
+            if let Some(of_other) = std::mem::replace(&mut token, ann.token.clone()) {
+                ann.with_token(&of_other).run(READ).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_is_a_user_only_for_grpc_and_only_with_the_flag() {
+    for (flags, own, other) in
+        [("--client-cert-auth", "OK", DENIED), ("", "name is empty", "name is empty")]
+    {
+        let mut cluster = unstarted(&balsa(), 1, flags);
+        cluster.use_mutual_tls().issue("ann", &[]);
+        let token = start_with_users(&mut cluster).await.login("ann").await.token.expect("one");
+        let url = format!("https://{}", cluster.tls_endpoint(0));
+        let etcdctl = format!("{}/etcdctl --endpoints {url}", etcd_tools().display());
+        let curl = format!(r#"curl -sS --noproxy '*' {url}/v3/kv/put -d '{{"key":"dw=="}}'"#);
+        for (cert, command, expected) in [
+            ("ann", format!("{etcdctl} put w v"), own),
+            ("ann", format!("{etcdctl} put r v"), other),
+            ("client", format!("{etcdctl} put w v"), other),
+            ("ann", format!("{etcdctl} put w v --user nobody:pw"), DENIED),
+            ("ann", format!("{etcdctl} put w v --auth-jwt-token wrong"), INVALID),
+            ("ann", curl.clone(), "name is empty"),
+            ("client", format!("{curl} -H 'Authorization: {token}'"), "revision"),
+        ] {
+            let command = format!("{command} --cacert ca.pem --cert {cert}.pem --key {cert}.key");
+            let output = shell(cluster.folder(), &command);
+            assert!(output.contains(expected), "{flags}: {command}: {output}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_audit_log_says_who_did_what() {
+    let mut cluster = unstarted(&balsa(), 1, "--audit-log-path=@/audit");
+    let anonymous = start_with_users(&mut cluster).await;
+    let ann = anonymous.login("ann").await;
+    ann.run("Put {key: \"app/\\n\", value: hidden}\nMemberList {}").await;
+    ann.is_refused("Range {key: a, range_end: z}", DENIED).await;
+    anonymous.is_refused("Put {key: k}\nAuthenticate {name: root, password: hidden}", "").await;
+    ann.is_refused("Put {}", "key is not provided").await;
+    cluster.process(0).stop(STEP_TIMEOUT).expect("it stops");
+    let log = std::fs::read_to_string(cluster.folder().join("audit")).expect("it is written");
+    assert!(!log.contains("hidden"));
+    let describe = |line| {
+        let line: Value = serde_json::from_str(line).expect("each line is JSON");
+        assert!(line["from"].as_str().is_some_and(|from| from.starts_with("127.")), "{line}");
+        let fields = ["user", "method", "allowed", "keys", "detail"].map(|name| line.get(name));
+        fields.into_iter().flatten().map(Value::to_string).collect::<Vec<_>>().join(" ")
+    };
+    let lines: Vec<String> = log.lines().map(describe).collect();
+    let expected = [
+        r#""" "etcdserverpb.Auth/AuthEnable" true "enable authentication""#,
+        r#""ann" "etcdserverpb.Auth/Authenticate" true"#,
+        r#""ann" "etcdserverpb.KV/Put" true [{"access":"write","key":"app/\\n"}]"#,
+        r#""ann" "etcdserverpb.Cluster/MemberList" true"#,
+        r#""ann" "etcdserverpb.KV/Range" false [{"access":"read","key":"a","range_end":"z"}]"#,
+        r#""" "etcdserverpb.KV/Put" false"#,
+        r#""root" "etcdserverpb.Auth/Authenticate" false"#,
+        r#""ann" "etcdserverpb.KV/Put" false"#,
+    ];
+    assert_eq!(lines[lines.len() - expected.len()..], expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_behind_passes_on_no_change_of_members() {
+    let mut cluster = unstarted(&balsa(), 3, "");
+    cluster.start_all().await;
+    let change = format!("MemberUpdate {{ID: {}, peerURLs: ['http://a:1']}}", cluster.id(0).await);
+    cluster.kill_node(2);
+    cluster.wait_other_leader(2).await;
+    Caller::at(&cluster, 0).await.run(USERS).await;
+    (0..2).for_each(|node| cluster.process(node).pause().expect("it runs"));
+    cluster.process(2).start().expect("it starts");
+    let began = Instant::now();
+    while cluster.status(2).await.is_err() {
+        assert!(began.elapsed() < STEP_TIMEOUT, "it does not start");
+    }
+    let anonymous = Caller::at(&cluster, 2).await;
+    let resume = async {
+        // This follows the change on the same connection.
+        anonymous.run("Status {}\nStatus {}").await;
+        (0..2).for_each(|node| cluster.process(node).resume().expect("it runs"));
+    };
+    tokio::join!(anonymous.is_refused(&change, "user name is empty"), resume);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    let root = anonymous.login("root").await;
+    let long = "x".repeat(500_000);
+    anonymous.is_refused(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
+
+    let (mut sockets, mut watches) = (Vec::new(), Vec::new());
+    for path in ["kv/put", "auth/authenticate"].repeat(80) {
+        let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
+        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: 999999");
+        // An error means that it is refused already.
+        let _ = socket.write_all(format!("{head}\r\n\r\n{{\"name\":\"{long}").as_bytes()).await;
+        sockets.push(socket);
+    }
+    while let Ok(watch) = anonymous.open("Watch {}").await {
+        watches.push(watch);
+        assert!(watches.len() <= 1000);
+    }
+    root.run(&format!("Put {{key: k, value: {long}}}\nUserDelete {{name: nobody}}")).await;
+    root.run("Watch {create_request: {key: k}}").await;
+}

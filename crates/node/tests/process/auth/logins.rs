@@ -1,0 +1,71 @@
+//! Tests of many logins at once.
+
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinSet;
+
+use super::{Caller, start_with_users, unstarted};
+use crate::harness::{balsa, etcd_tools};
+
+/// Sends a request a hundred times at once.
+fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
+    let call = |caller: Caller| async move { caller.call(line).await.is_ok() };
+    std::iter::repeat_n(caller.clone(), 100).map(call).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_passwords_are_slowed_down_counted_and_logged() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    let began = Instant::now();
+    let mut guesses = flood(&anonymous, "Authenticate {name: root, password: guess}");
+    for _ in 0..9 {
+        assert!(!guesses.join_next().await.expect("there are more").expect("no panic"));
+    }
+    assert!(began.elapsed() >= Duration::from_millis(100 + 200 + 400 + 800));
+    // The other guesses would take minutes. Another user does not wait for them.
+    anonymous.login("ann").await;
+    assert!((9.0..50.0).contains(&cluster.metric(0, "balsa_logins_failed_total").await));
+    cluster.wait_for_log(0, &["invalid authentication", "root", "127."]).await;
+    drop(guesses);
+    anonymous.login("root").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute, and needs an idle machine; run by `make proofs`"]
+async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        let mut cluster = unstarted(&program, 1, "--bcrypt-cost=10");
+        let anonymous = start_with_users(&mut cluster).await;
+        let ann = Caller::at(&cluster, 0).await.login("ann").await;
+        let measure = async || {
+            let began = Instant::now();
+            ann.run("Put {key: app/k}\nRange {key: app/k}").await;
+            began.elapsed()
+        };
+        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            for _ in 0..2000 {
+                alone.push(measure().await);
+            }
+            let logins = flood(&anonymous, "Authenticate {name: root, password: pw}");
+            let logins = tokio::spawn(logins.join_all());
+            while !logins.is_finished() {
+                beside.push(measure().await);
+            }
+            assert_eq!(logins.await.expect("no panic"), [true; 100]);
+        }
+        let [alone, beside] = [alone, beside].map(|mut times| {
+            times.sort_unstable();
+            [50, 99].map(|percent| times[times.len() * percent / 100])
+        });
+        println!(
+            "{program:?}: p50 and p99 of a put and a get: {alone:?}, beside logins {beside:?}"
+        );
+        if program == balsa() {
+            assert!(beside[0] <= alone[0].mul_f64(1.5));
+            // A thread may have to wait for one time slice of the scheduler, but not for a hash.
+            assert!(beside[1] <= alone[1] + Duration::from_millis(5));
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Tests of users and permissions: a comparison with etcd, attacks, and floods of logins.
+//!
+//! Requests are written as `Method {fields}`, with the fields in YAML.
+
+mod against_etcd;
+mod attacks;
+mod logins;
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
+use serde_json::Value;
+use tokio::time::timeout;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
+use tonic::{Request, Status, Streaming};
+
+use super::harness::{STEP_TIMEOUT, TestCluster, connect};
+
+/// `ann` has some permissions, and `nobody` has none. All passwords are `pw`.
+const USERS: &str = "
+    UserAdd {name: root, password: pw}
+    UserGrantRole {user: root, role: root}
+    UserAdd {name: nobody, password: pw}
+    UserAdd {name: ann, password: pw}
+    RoleAdd {name: app}
+    UserGrantRole {user: ann, role: app}
+    RoleGrantPermission {name: app, perm: {permType: READWRITE, key: app/, range_end: app0}}
+    RoleGrantPermission {name: app, perm: {permType: READ, key: r, range_end: s}}
+    RoleGrantPermission {name: app, perm: {permType: WRITE, key: w}}
+    AuthEnable {}";
+
+/// All methods for clients.
+static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("they are valid");
+    let services = pool.services().filter(|service| service.package_name() != "balsa.raft.v1");
+    services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
+});
+
+/// The flag for JWTs with the secret that [`unstarted`] writes.
+const HS256: &str = "--auth-token=jwt,sign-method=HS256,priv-key=@/secret";
+const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
+
+/// A cluster in which logins are cheap. In the flags, `@` stands for its folder.
+fn unstarted(program: &Path, nodes: usize, flags: &str) -> TestCluster {
+    let mut cluster = TestCluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
+    std::fs::write(cluster.folder().join("secret"), SECRET).expect("the folder is writable");
+    (0..nodes).for_each(|node| cluster.add_flags(node, flags));
+    cluster
+}
+
+/// Starts a cluster and adds [`USERS`]. Returns an anonymous caller at the first node.
+async fn start_with_users(cluster: &mut TestCluster) -> Caller {
+    cluster.start_all().await;
+    let anonymous = Caller::at(cluster, 0).await;
+    anonymous.run(USERS).await;
+    anonymous
+}
+
+fn lines(script: &str) -> impl Iterator<Item = &str> {
+    script.lines().map(str::trim).filter(|line| !line.is_empty())
+}
+
+/// A gRPC client with a token, or without one.
+#[derive(Clone)]
+struct Caller {
+    channel: Channel,
+    token: Option<String>,
+}
+
+impl Caller {
+    async fn at(cluster: &TestCluster, node: usize) -> Caller {
+        Caller { channel: connect(&cluster.endpoints()[node]).await, token: None }
+    }
+
+    fn with_token(&self, token: &str) -> Caller {
+        Caller { token: Some(token.to_owned()), ..self.clone() }
+    }
+
+    async fn login(&self, user: &str) -> Caller {
+        let answer = self.call(&format!("Authenticate {{name: {user}, password: pw}}")).await;
+        self.with_token(answer.expect("the password is right")["token"].as_str().expect("text"))
+    }
+
+    /// Sends a request for each line. All must succeed.
+    async fn run(&self, script: &str) {
+        for line in lines(script) {
+            self.call(line).await.unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+    }
+
+    /// Sends a request for each line. All must be refused for this reason.
+    async fn is_refused(&self, script: &str, why: &str) {
+        for line in lines(script) {
+            let answer = self.call(line).await;
+            assert!(answer.as_ref().is_err_and(|error| error.contains(why)), "{line}: {answer:?}");
+        }
+    }
+
+    /// The first answer to a request, or the code and the message of the error.
+    async fn call(&self, line: &str) -> Result<Value, String> {
+        next(&mut self.open(line).await?).await
+    }
+
+    async fn open(&self, line: &str) -> Result<Streaming<Value>, String> {
+        let (name, fields) = line.split_once(' ').expect("a method and its fields");
+        let method = METHODS.iter().find(|method| method.name() == name).expect("a known method");
+        let mut fields = serde_yaml_ng::from_str(fields).expect("the fields are YAML");
+        encode_bytes(&mut fields, &method.input());
+        let message = DynamicMessage::deserialize(method.input(), fields).expect(line);
+        let stays_open = stream::pending().take(usize::from(method.is_client_streaming()));
+        let mut request = Request::new(stream::iter([message]).chain(stays_open));
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.parse().expect("it is ASCII"));
+        }
+        let path = format!("/{}/{name}", method.parent_service().full_name());
+        let mut client = Grpc::new(self.channel.clone());
+        client.ready().await.map_err(|error| error.to_string())?;
+        let call = client.streaming(request, path.parse().expect("a path"), Json(method.output()));
+        Ok(timeout(STEP_TIMEOUT, call).await.expect(line).map_err(describe)?.into_inner())
+    }
+}
+
+async fn next(answers: &mut Streaming<Value>) -> Result<Value, String> {
+    let answer = timeout(STEP_TIMEOUT, answers.message()).await.expect("it is answered");
+    answer.map_err(describe)?.ok_or_else(|| "the stream has ended".to_owned())
+}
+
+fn describe(status: Status) -> String {
+    format!("{:?}: {}", status.code(), status.message())
+}
+
+/// Converts the text in all fields of the type `bytes` to base64.
+fn encode_bytes(value: &mut Value, message: &MessageDescriptor) {
+    if let Value::Array(items) = value {
+        return items.iter_mut().for_each(|item| encode_bytes(item, message));
+    }
+    for (name, value) in value.as_object_mut().expect("a message") {
+        match message.get_field_by_name(name).expect(name).kind() {
+            prost_reflect::Kind::Message(inner) => encode_bytes(value, &inner),
+            prost_reflect::Kind::Bytes => {
+                *value = BASE64_STANDARD.encode(value.as_str().expect(name)).into()
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Sends any message, and converts answers of this type to JSON.
+#[derive(Clone)]
+struct Json(MessageDescriptor);
+
+impl Codec for Json {
+    type Encode = DynamicMessage;
+    type Decode = Value;
+    type Encoder = Json;
+    type Decoder = Json;
+
+    fn encoder(&mut self) -> Json {
+        self.clone()
+    }
+
+    fn decoder(&mut self) -> Json {
+        self.clone()
+    }
+}
+
+impl Encoder for Json {
+    type Item = DynamicMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: DynamicMessage, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.encode(out).map_err(|error| Status::from_error(error.into()))
+    }
+}
+
+impl Decoder for Json {
+    type Item = Value;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Value>, Status> {
+        let message = DynamicMessage::decode(self.0.clone(), bytes).expect("the answer is valid");
+        Ok(Some(serde_json::to_value(message).expect("each message has a form in JSON")))
+    }
+}

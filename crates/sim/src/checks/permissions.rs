@@ -1,0 +1,31 @@
+//! A request is executed if and only if its caller is permitted at its place in the log. The place
+//! of a read is the last entry in the state that it reads. The model decides what is permitted.
+
+use kv_statemachine::KvError;
+
+use super::{Fact, Known};
+use crate::workload::{Outcome, Request};
+
+/// Compares the answers to users with the model.
+pub fn permitted(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    let Fact::Completed { op, request, outcome } = fact else { return Ok(()) };
+    let wrong = |place, expected: &dyn std::fmt::Debug| {
+        Err(format!("{op} ({request}) at entry {place}: {outcome}, but the model has {expected:?}"))
+    };
+    match (request, outcome) {
+        (Request::WriteAs(..), Outcome::Written(at, answer)) => {
+            let expected = known.outcomes.get(&at.index);
+            if expected == Some(answer) { Ok(()) } else { wrong(at.index, &expected) }
+        }
+        (Request::ReadAs(caller, range), Outcome::Checked(index, answer)) => {
+            let users = known.users.range(..=index).next_back();
+            let expected = users.map_or(Ok(()), |(_, users)| users.check_read(caller, range));
+            if expected.map_err(KvError::from) == *answer {
+                Ok(())
+            } else {
+                wrong(*index, &expected)
+            }
+        }
+        _ => Ok(()),
+    }
+}
