@@ -36,15 +36,15 @@ ROUNDS ?= 3
 BALSA ?= $(TARGET_DIR)/release/balsa
 
 # What `make compat` runs: these suites, or all, against one program or both; without TLS, with
-# TLS and with mutual TLS.
+# TLS, with mutual TLS and with authentication.
 SUITES ?=
 TARGET ?= balsa etcd
-SECURITY ?= plain tls mtls
+SECURITY ?= plain tls mtls auth
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
 # What `make fuzz` runs, and for how many seconds each.
-FUZZ_TARGETS ?= frames memberships log snapshots commands installations requests
+FUZZ_TARGETS ?= frames memberships log snapshots commands installations requests tokens
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run small deps build dist test proofs compat check sim instructions fuzz bench fmt doc clean

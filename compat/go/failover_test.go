@@ -18,7 +18,7 @@ import (
 // Each member in turn is killed and started again while clients write, watch, hold a lease and
 // take turns with a lock. So each stream breaks, whichever member it was connected to.
 func TestMembersKilledInTurn(t *testing.T) {
-	client := connect(t, config())
+	client := connect(t, configWithToken(t))
 	ctx, cancel := context.WithTimeout(context.Background(), 5*limit)
 	defer cancel()
 
@@ -86,6 +86,18 @@ func TestMembersKilledInTurn(t *testing.T) {
 	require.NoError(t, err)
 	history := client.Watch(ctx, "failover/log", clientv3.WithRev(begin.Header.Revision))
 	require.Equal(t, eventsUntil(t, history, end.Header.Revision), eventsUntil(t, watch, end.Header.Revision))
+}
+
+// configWithToken returns settings with a token in place of the password, if there is one. With a
+// password, the client logs in for each new stream, and ends its watches if the leader changes then.
+func configWithToken(t *testing.T) clientv3.Config {
+	settings := config()
+	if settings.Username != "" {
+		login, err := connect(t, settings).Authenticate(contextWithLimit(t), settings.Username, settings.Password)
+		require.NoError(t, err)
+		settings.Username, settings.Password, settings.Token = "", "", login.Token
+	}
+	return settings
 }
 
 // countUnderLock increments a counter by separate reads and writes, and returns how often.

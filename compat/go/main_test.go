@@ -32,6 +32,8 @@ func config() clientv3.Config {
 		DialKeepAliveTime:    5 * time.Second,
 		DialKeepAliveTimeout: 5 * time.Second,
 		TLS:                  tlsConfig(),
+		Username:             os.Getenv("USERNAME"),
+		Password:             os.Getenv("PASSWORD"),
 	}
 }
 

@@ -5,16 +5,18 @@ const { once } = require('node:events');
 const { readFileSync } = require('node:fs');
 const { after, test } = require('node:test');
 const { setTimeout: sleep } = require('node:timers/promises');
-const { Etcd3 } = require('etcd3');
+const { Etcd3, EtcdPermissionDeniedError } = require('etcd3');
 
 // ../run sets the variables of the environment and describes them.
-const { CACERT, CERT, KEY } = process.env;
+const { CACERT, CERT, KEY, USERNAME, PASSWORD } = process.env;
 const credentials = CACERT && {
   rootCertificate: readFileSync(CACERT),
   certChain: CERT && readFileSync(CERT),
   privateKey: KEY && readFileSync(KEY),
 };
-const client = new Etcd3({ hosts: process.env.ENDPOINTS.split(','), credentials });
+const hosts = process.env.ENDPOINTS.split(',');
+const connect = (username) => new Etcd3({ hosts, credentials, auth: username && { username, password: PASSWORD } });
+const client = connect(USERNAME);
 after(() => client.close());
 
 const limit = { timeout: 60_000 };
@@ -94,6 +96,14 @@ test('elections', limit, async () => {
   assert.equal((await change)[0], 'second');
   await campaign.resign();
   await observer.cancel();
+});
+
+test('a restricted user', { ...limit, skip: !USERNAME && 'only with auth' }, async (t) => {
+  const restricted = connect('restricted');
+  t.after(() => restricted.close());
+  await restricted.put('restricted/a').value('1');
+  assert.equal(await restricted.get('restricted/a').string(), '1');
+  await assert.rejects(restricted.put('other').value('1').exec(), EtcdPermissionDeniedError);
 });
 
 test('each member is killed in turn', limit, async () => {

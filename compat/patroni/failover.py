@@ -24,6 +24,7 @@ PORT = int(os.environ["PORT"])
 SECONDS = 120
 # Patroni's settings have the names of the variables.
 TLS = {name.lower(): os.environ[name] for name in ("CACERT", "CERT", "KEY") if name in os.environ}
+LOGIN = {name.lower(): os.environ[name] for name in ("USERNAME", "PASSWORD") if name in os.environ}
 
 
 class Database:
@@ -43,6 +44,7 @@ class Database:
                 "hosts": [url.split("://")[1] for url in ENDPOINTS],
                 "protocol": "https" if TLS else "http",
                 **TLS,
+                **LOGIN,
             },
             "bootstrap": {
                 "dcs": {
@@ -127,10 +129,18 @@ def leader_of_cluster():
     context = ssl.create_default_context(cafile=TLS.get("cacert"))
     if "cert" in TLS:
         context.load_cert_chain(TLS["cert"], TLS["key"])
-    for member, url in enumerate(ENDPOINTS, 1):
-        request = urllib.request.Request(f"{url}/v3/maintenance/status", b"{}")
+
+    def post(url, headers, **body):
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers)
         with urllib.request.urlopen(request, timeout=5, context=context) as answer:
-            status = json.load(answer)
+            return json.load(answer)
+
+    for member, url in enumerate(ENDPOINTS, 1):
+        headers = {}
+        if LOGIN:
+            login = post(f"{url}/v3/auth/authenticate", {}, name=LOGIN["username"], password=LOGIN["password"])
+            headers["Authorization"] = login["token"]
+        status = post(f"{url}/v3/maintenance/status", headers)
         if status["leader"] == status["header"]["member_id"]:
             return member
     raise RuntimeError("no member leads")

@@ -20,6 +20,7 @@ ADDRESSES = [url.split("://")[1].split(":") for url in os.environ["ENDPOINTS"].s
 HAS_TLS = "CACERT" in os.environ
 # Both clients have these arguments.
 TLS = {"ca_cert": os.getenv("CACERT"), "cert_cert": os.getenv("CERT"), "cert_key": os.getenv("KEY")}
+USERNAME, PASSWORD = os.getenv("USERNAME"), os.getenv("PASSWORD")
 
 
 def control(action, member):
@@ -51,9 +52,22 @@ class Grpc(TimeLimitedTest):
 
     def setUp(self):
         super().setUp()
+        self.client = self.connect(USERNAME)
+
+    def connect(self, user):
         host, port = ADDRESSES[0]
-        self.client = pyetcd.client(host, int(port), timeout=SECONDS, **TLS)
-        self.addCleanup(self.client.close)
+        client = pyetcd.client(host, int(port), timeout=SECONDS, user=user, password=PASSWORD, **TLS)
+        self.addCleanup(client.close)
+        return client
+
+    @unittest.skipUnless(USERNAME, "only with auth")
+    def test_restricted_user(self):
+        client = self.connect("restricted")
+        client.put("restricted/python", "1")
+        self.assertEqual(client.get("restricted/python")[0], b"1")
+        with self.assertRaises(grpc.RpcError) as refusal:
+            client.put("other", "1")
+        self.assertEqual(refusal.exception.code(), grpc.StatusCode.PERMISSION_DENIED)
 
     def test_keys(self):
         self.client.put("python/a", "1")
@@ -109,7 +123,7 @@ class Grpc(TimeLimitedTest):
     def test_member_is_killed(self):
         credentials = self.client.get_secure_creds(**TLS) if HAS_TLS else None
         endpoints = [pyetcd.Endpoint(host, int(port), secure=HAS_TLS, creds=credentials) for host, port in ADDRESSES]
-        client = pyetcd.MultiEndpointEtcd3Client(endpoints, timeout=5, failover=True)
+        client = pyetcd.MultiEndpointEtcd3Client(endpoints, timeout=5, failover=True, user=USERNAME, password=PASSWORD)
         self.addCleanup(client.close)
         client.put("python-failover", "1")
         used = endpoints.index(client.endpoint_in_use) + 1
@@ -138,6 +152,22 @@ class Gateway(TimeLimitedTest):
         self.client = etcd3gw.client(host, int(port), timeout=SECONDS, protocol="https" if HAS_TLS else "http", **TLS)
         # Otherwise REQUESTS_CA_BUNDLE, where it is set, replaces the authority that was just given.
         self.client.session.trust_env = False
+        if USERNAME:
+            self.log_in(USERNAME)
+
+    def log_in(self, user):
+        """The client has no method for this."""
+        answer = self.client.post(self.client.get_url("/auth/authenticate"), json={"name": user, "password": PASSWORD})
+        self.client.session.headers["Authorization"] = answer["token"]
+
+    @unittest.skipUnless(USERNAME, "only with auth")
+    def test_restricted_user(self):
+        self.log_in("restricted")
+        self.client.put("restricted/gateway", "1")
+        self.assertEqual(self.client.get("restricted/gateway"), [b"1"])
+        with self.assertRaises(etcd3gw.exceptions.Etcd3Exception) as refusal:
+            self.client.put("other", "1")
+        self.assertIn("permission denied", refusal.exception.detail_text)
 
     def test_keys(self):
         self.assertTrue(self.client.create("gateway/a", "1"))

@@ -16,15 +16,27 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::main]
 async fn main() {
-    let endpoints = env::var("ENDPOINTS").expect("ENDPOINTS is set");
-    let endpoints: Vec<&str> = endpoints.split(',').collect();
-    let client = Client::connect(endpoints, tls_options()).await.expect("a client");
+    let user = env::var("USERNAME").ok();
+    let client = connect(user.as_deref()).await.expect("a client");
     run("keys", keys(client.clone())).await;
     run("transactions", transactions(client.clone())).await;
     run("watches", watches(client.clone())).await;
     run("leases", leases(client.clone())).await;
     run("locks", locks(client.clone())).await;
     run("elections", elections(client)).await;
+    if user.is_some() {
+        run("a restricted user", restricted_user()).await;
+    }
+}
+
+async fn connect(user: Option<&str>) -> Result<Client, Error> {
+    let endpoints = env::var("ENDPOINTS").expect("ENDPOINTS is set");
+    let endpoints: Vec<&str> = endpoints.split(',').collect();
+    let mut options = tls_options().unwrap_or_default();
+    if let Some(user) = user {
+        options = options.with_user(user, env::var("PASSWORD").expect("PASSWORD is set"));
+    }
+    Client::connect(endpoints, Some(options)).await
 }
 
 /// The client's certificates, or `None` for a cluster without TLS.
@@ -129,5 +141,14 @@ async fn elections(mut client: Client) -> Result<(), Error> {
     assert_eq!(change.kv().expect("its value").value(), b"1");
     client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
     client.leader("rust-election").await.expect_err("there is no leader");
+    Ok(())
+}
+
+async fn restricted_user() -> Result<(), Error> {
+    let mut client = connect(Some("restricted")).await?;
+    client.put("restricted/a", "1", None).await?;
+    assert_eq!(client.get("restricted/a", None).await?.count(), 1);
+    let error = client.put("other", "1", None).await.expect_err("the key is outside the prefix");
+    assert!(error.to_string().contains("permission denied"), "{error}");
     Ok(())
 }

@@ -32,6 +32,7 @@ import javax.net.ssl.SSLException;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 
 /**
  * Tests the client jetcd. Each test may take as many seconds as the timeout says.
@@ -40,11 +41,14 @@ import org.junit.jupiter.api.Timeout;
  */
 @Timeout(60)
 class ClientTest {
-    private static final Client CLIENT = connect();
+    private static final Client CLIENT = connect(System.getenv("USERNAME"));
     private static final KV KEYS = CLIENT.getKVClient();
 
-    private static Client connect() {
+    private static Client connect(String user) {
         var builder = Client.builder().endpoints(System.getenv("ENDPOINTS").split(","));
+        if (user != null) {
+            builder.user(bytes(user)).password(bytes(System.getenv("PASSWORD")));
+        }
         if (System.getenv("CACERT") == null) {
             return builder.build();
         }
@@ -147,6 +151,18 @@ class ClientTest {
         assertEquals(bytes("2"), elections.leader(bytes("java-election")).get().getKv().getValue());
         elections.resign(leader).get();
         assertThrows(ExecutionException.class, () -> elections.leader(bytes("java-election")).get());
+    }
+
+    @Test
+    @EnabledIfEnvironmentVariable(named = "USERNAME", matches = ".+")
+    void aRestrictedUser() throws Exception {
+        try (var client = connect("restricted")) {
+            var keys = client.getKVClient();
+            keys.put(bytes("restricted/a"), bytes("1")).get();
+            assertEquals(1, keys.get(bytes("restricted/a")).get().getCount());
+            var error = assertThrows(ExecutionException.class, () -> keys.put(bytes("other"), bytes("1")).get());
+            assertTrue(error.getMessage().contains("permission denied"), error.getMessage());
+        }
     }
 
     @Test
