@@ -615,7 +615,7 @@ mod tests {
         let path = folder.path().join("kvctl/config.yaml");
         for (text, message) in [
             ("hex: true\ndial-timeout: soon\n", "config.yaml, line 2: dial-timeout: "),
-            ("discovery-srv: a\n", "config.yaml, line 1: discovery-srv: tokens and"),
+            ("discovery-srv: a\n", "config.yaml, line 1: discovery-srv: discovery is not"),
             ("hex: true\n\nendpont: a:1\n", "config.yaml, line 3: unknown key \"endpont\""),
         ] {
             std::fs::write(&path, text).expect("a file");

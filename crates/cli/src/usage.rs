@@ -211,7 +211,7 @@ mod tests {
         {
             assert_eq!(complete_command(OsStr::new(word)), name, "{word}");
         }
-        for word in ["d", "e", "m", "com", "l", "role", "zzz", ""] {
+        for word in ["d", "e", "m", "com", "l", "zzz", ""] {
             assert_eq!(complete_command(OsStr::new(word)), None, "{word}");
         }
     }
