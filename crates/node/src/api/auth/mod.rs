@@ -6,8 +6,11 @@
 //!                     a Client that acts as this caller, and checks the keys ◀────┘
 //! ```
 //!
-//! This happens before the message is read. The gateway calls the same services, so the same rules
-//! hold there. The pages (`/health`, `/livez`, `/readyz`, `/version`, `/metrics`) are open to all.
+//! This happens before the message is read. A client can hold its message back until it has lost
+//! its permission, so each method that needs one checks it again.
+//!
+//! The gateway calls the same services, so the same rules hold there. The pages (`/health`,
+//! `/livez`, `/readyz`, `/version`, `/metrics`) are open to all.
 
 mod audit;
 mod jwt;

@@ -29,6 +29,7 @@ impl Cluster for ClusterService {
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Refuse)?;
+        context.client.authorize(&[], "").await?;
         let consistency = match request.get_ref().linearizable {
             true => Consistency::Linearizable,
             false => Consistency::Serializable,

@@ -68,6 +68,7 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Serve)?;
+        context.client.authorize(&[], "").await?;
         let status = context.client.status();
         let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kv_statemachine::auth::Need;
 use kv_statemachine::{KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use prost::Message;
 use proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
@@ -170,8 +171,9 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersResponse>, Status> {
-        self.context.admit(&request, OnLearner::Serve)?;
-        let client = &self.context.client;
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let client = &context.client;
+        client.authorize(&[], "").await?;
         let members = client.members(Consistency::Serializable).await?;
         let alarms = client.alarms(Consistency::Serializable).await?;
         let members = members.into_iter().map(|member| self.member(member, &alarms));
@@ -187,7 +189,8 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::PrefixesRequest>,
     ) -> Result<Response<wire::PrefixesResponse>, Status> {
-        self.context.admit(&request, OnLearner::Serve)?;
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        context.client.authorize(&[Need::Root], "").await?;
         let depth = request.get_ref().depth.max(1) as usize;
         let (space, writes) = tokio::join!(self.space(), self.recent_writes());
         let writes = writes?;

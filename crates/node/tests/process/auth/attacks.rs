@@ -7,7 +7,7 @@ use std::time::Instant;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
@@ -98,6 +98,36 @@ async fn a_watch_does_not_outlive_its_permission() {
 
     root.run("UserChangePassword {name: ann, password: new}").await;
     assert!(next(&mut kept).await.unwrap_err().starts_with("Unavailable"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_holds_its_message_back_is_checked_again() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    cluster.start_all().await;
+    let mut sockets = Vec::new();
+    for path in [
+        "balsa/v1/monitor/prefixes",
+        "balsa/v1/monitor/members",
+        "v3/cluster/member/list",
+        "v3/maintenance/status",
+        "v3/maintenance/hashkv",
+        "v3/auth/user/list",
+    ] {
+        let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
+        let headers = "Host: a\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 2";
+        let head = format!("POST /{path} HTTP/1.1\r\n{headers}\r\n\r\n");
+        socket.write_all(head.as_bytes()).await.expect("it is open");
+        // The node asks for the body when it has admitted the call.
+        socket.read_u8().await.expect("it answers");
+        sockets.push((path, socket));
+    }
+    Caller::at(&cluster, 0).await.run(USERS).await;
+    for (path, mut socket) in sockets {
+        socket.write_all(b"{}").await.expect("it is open");
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer).await.expect("it answers");
+        assert!(answer.contains("user name is empty"), "{path}: {answer}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
