@@ -227,7 +227,7 @@ impl Authenticator {
             }
         };
         let user = identity.caller.name().unwrap_or_default();
-        let has_user = !user.is_empty();
+        let (has_name, is_outdated) = (!user.is_empty(), identity.token_error.is_some());
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
         let client = self.client.with_identity(identity);
@@ -246,6 +246,8 @@ impl Authenticator {
             _ => {}
         }
         checked.map_err(|error| status(&error))?;
+        // Some rules admit a JWT whose login has ended. It must not get the limits of users.
+        let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
         request.extensions_mut().insert(client);
         Ok(has_user)
     }

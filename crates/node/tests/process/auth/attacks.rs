@@ -339,3 +339,13 @@ async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
     root.run(&format!("Put {{key: k, value: {long}}}\nUserDelete {{name: nobody}}")).await;
     root.run("Watch {create_request: {key: k}}").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_jwt_of_a_deleted_user_has_the_limits_of_anonymous_calls() {
+    let mut cluster = unstarted(&balsa(), 1, HS256);
+    let anonymous = start_with_users(&mut cluster).await;
+    let ann = anonymous.login("ann").await;
+    anonymous.login("root").await.run("UserDelete {name: ann}").await;
+    let long = "x".repeat(10_000);
+    ann.is_refused(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
+}
