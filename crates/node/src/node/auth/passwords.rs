@@ -93,7 +93,7 @@ impl Client {
             return Err(Error::TooManyRequests);
         }
         self.inner.handle.sleep(pause).await;
-        let _first_of_address = of_address.lock().await;
+        let first_of_address = of_address.lock_owned().await;
         let thread = passwords.free_thread().await;
 
         let auth = self.inner.reader.view().auth().clone();
@@ -105,19 +105,21 @@ impl Client {
         *failures =
             Failures { count: failures.count.saturating_add(1), last: Some(Instant::now()) };
         let (password, cost) = (password.to_owned(), passwords.cost);
-        self.run_bcrypt(thread, move || verify(&password, hash, cost)).await??;
+        let permits = (thread, first_of_address);
+        self.run_bcrypt(permits, move || verify(&password, hash, cost)).await??;
         *failures = Failures::default();
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }
 
-    /// The thread keeps the permit until it is done, even if the caller is gone.
+    /// The thread keeps the permits until it is done, even if the caller is gone. Otherwise one
+    /// address could occupy all threads by cancelling its logins.
     async fn run_bcrypt<T: Send + 'static>(
         &self,
-        permit: OwnedSemaphorePermit,
+        permits: impl Send + 'static,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let task = self.inner.runtime.spawn_blocking(move || {
-            let _permit = permit;
+            let _permits = permits;
             work()
         });
         task.await.map_err(|_cancelled| Error::Stopped)
@@ -195,7 +197,35 @@ impl<K: Eq + Hash> Queues<K> {
 
 #[cfg(test)]
 mod tests {
+    use crate::Node;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let node = Node::builder().data_dir(folder.path()).state_in_memory().start().await;
+        let node = node.expect("the node starts");
+        let client = node.client();
+        client.add_user("root", None).await.expect("it is new");
+        client.grant_role("root", "root").await.expect("the user exists");
+        client.enable_auth().await.expect("root has its role");
+        let passwords = &client.inner.auth.passwords;
+        let all_threads = passwords.threads.available_permits();
+        let has_thread = || passwords.threads.available_permits() < all_threads;
+        let began = async {
+            while !has_thread() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            _ = client.check_password("root", "guess", None) => {}
+            () = began => {}
+        }
+        let has_turn = passwords.by_address.join(None).unwrap().try_lock().is_err();
+        assert!(has_turn || !has_thread());
+        node.stop().await;
+    }
 
     #[test]
     fn pauses_double_up_to_a_limit() {
