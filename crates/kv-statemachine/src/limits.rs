@@ -16,7 +16,7 @@
 //! | put with a lease | the end of the lease deletes all its keys | [`MAX_LEASE_BYTES`] of them |
 //! | compaction | history is removed in pieces, between other commands | [`MAX_REMOVED_BYTES`] a piece |
 //! | alarm | all alarms are in memory, and copied when one changes | [`MAX_ALARMS`] |
-//! | request about a lease, by a user | the keys of the lease are checked | one lookup for each permission of the user |
+//! | request about a lease, by a user | the keys of the lease are checked | one lookup for each permission of the user; [`MAX_LEASE_LOOKUPS`] for several leases |
 //! | change of users or roles | the rows of the role or of its users are replaced | none: only `root` may do it |
 //! | member's attributes, change of members | one row is replaced | its own size |
 //!
@@ -73,6 +73,10 @@ pub const MAX_QUEUED_WATCH_BYTES: u64 = 256 << 20;
 /// How many bytes of keys and values one lease may have, since they are deleted in one revision.
 /// They count as for [`MAX_TOUCHED_BYTES`].
 pub const MAX_LEASE_BYTES: u64 = MAX_TOUCHED_BYTES;
+
+/// After this many lookups for the permissions of its leases, a transaction may name no further
+/// lease that has keys. The first lease is always checked, however many permissions the user has.
+pub const MAX_LEASE_LOOKUPS: usize = 10_000;
 
 /// The longest TTL of a lease, in seconds. It is that of etcd.
 pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use raft_storage::{StateView, StorageError};
 
 use super::{AuthError, AuthState, Caller, ROOT, User, refuse_if};
-use crate::error::Failed;
+use crate::error::{Failed, KvError};
 use crate::lease;
+use crate::limits::MAX_LEASE_LOOKUPS;
 use crate::request::{DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest};
 
 /// What is done with keys. The numbers are etcd's.
@@ -174,7 +175,7 @@ impl AuthState {
         }
         let roles = user.into_iter().flat_map(|user| &user.roles);
         let roles = roles.filter_map(|name| self.roles.get(name)).collect();
-        let mut keys = UserKeys { roles, of_all_roles: [None, None] };
+        let mut keys = UserKeys { roles, of_all_roles: [None, None], lease_lookups: 0 };
         let mut checked_leases = BTreeSet::new();
         for need in needs {
             let is_met = match need {
@@ -198,6 +199,8 @@ struct UserKeys<'a> {
     roles: Vec<&'a Role>,
     /// As [`Role::keys`], for all roles together. Computed only if no single role is enough.
     of_all_roles: [Option<KeySet>; 2],
+    /// How many lookups the leases of this request have needed so far.
+    lease_lookups: usize,
 }
 
 impl UserKeys<'_> {
@@ -220,11 +223,16 @@ impl UserKeys<'_> {
         view: &dyn StateView,
         access: Access,
         id: i64,
-    ) -> Result<bool, StorageError> {
+    ) -> Result<bool, Failed> {
         if lease::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
             return Ok(true);
         }
+        if self.lease_lookups > MAX_LEASE_LOOKUPS {
+            return Err(KvError::TooLarge.into());
+        }
         for &part in access.parts() {
+            let lookups = self.of_all_roles(part).gaps().count();
+            self.lease_lookups += lookups;
             for (start, end) in self.of_all_roles(part).gaps() {
                 if lease::keys_between(view, id, start, end).next().transpose()?.is_some() {
                     return Ok(false);

@@ -70,6 +70,25 @@ async fn no_request_reaches_beyond_the_granted_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_checks_of_the_leases_in_a_transaction_are_limited() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
+    for id in 1..=110 {
+        root.run(&format!("LeaseGrant {{ID: {id}, TTL: 900}}")).await;
+        let permission = format!("{{permType: WRITE, key: p{id}}}");
+        root.run(&format!("RoleGrantPermission {{name: app, perm: {permission}}}")).await;
+    }
+    let puts = |leases: usize| {
+        let put = |id: usize| format!("{{request_put: {{key: app/{id}, lease: {id}}}}}");
+        format!("Txn {{success: [{}]}}", (1..=leases).map(put).collect::<Vec<_>>().join(", "))
+    };
+    root.run(&puts(110)).await;
+    ann.run(&puts(50)).await;
+    ann.is_refused(&puts(110), "request is too large").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_watch_does_not_outlive_its_permission() {
     let mut cluster = unstarted(&balsa(), 1, "");
     cluster.start_all().await;
