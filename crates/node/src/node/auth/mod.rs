@@ -18,7 +18,7 @@ use kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Need, Permission, ROOT,
 };
 use kv_statemachine::{KeyRange, KvReader, KvView, Operation};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use super::client::{Client, Consistency};
 use super::error::Error;
@@ -27,6 +27,10 @@ use tokens::SimpleTokens;
 
 #[cfg(feature = "server")]
 pub(crate) use passwords::network;
+
+/// How many requests may wait for this node to catch up before they are refused. Anybody can send
+/// such requests, so they must be few among the 10,000 that may be open.
+const MAX_CATCHING_UP: usize = 1000;
 
 /// The settings of passwords and tokens. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +53,8 @@ pub(super) struct NodeAuth {
     pub tokens: Arc<SimpleTokens>,
     /// Notified after each change of users or roles.
     pub changed: Arc<Notify>,
+    /// See [`MAX_CATCHING_UP`].
+    catching_up: Semaphore,
 }
 
 impl NodeAuth {
@@ -57,6 +63,7 @@ impl NodeAuth {
             passwords: Passwords::new(settings.bcrypt_cost),
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
             changed: Arc::default(),
+            catching_up: Semaphore::new(MAX_CATCHING_UP),
         };
         let (tokens, changed) = (Arc::clone(&auth.tokens), Arc::clone(&auth.changed));
         reader.observe_auth(move |event| match event {
@@ -234,8 +241,8 @@ impl Client {
 
     /// Checks a request of an operator that this node executes by itself.
     pub(super) async fn authorize_root(&self, detail: &str) -> Result<(), Error> {
-        if self.is_restricted() {
-            self.catch_up().await?;
+        if self.is_restricted() && self.has_leader() {
+            self.ready().await?;
         }
         self.authorize(&[Need::Root], detail).await
     }
@@ -311,9 +318,11 @@ impl Client {
         self.identity.caller != Caller::Node && self.auth_status().is_enabled
     }
 
-    /// Waits until this node has applied what is committed. Without a leader it does not wait, so
-    /// that operators can still look at a broken cluster.
+    /// Waits until this node has applied what is committed, for a request that would be refused
+    /// now. Without a leader it does not wait, so that operators can still look at a broken cluster.
+    /// Nor does it if too many requests wait already.
     pub(crate) async fn catch_up(&self) -> Result<(), Error> {
+        let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
         if self.has_leader() { self.ready().await } else { Ok(()) }
     }
 }

@@ -9,6 +9,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
 use crate::harness::{STEP_TIMEOUT, balsa, etcd_tools};
@@ -367,4 +368,21 @@ async fn the_jwt_of_a_deleted_user_has_the_limits_of_anonymous_calls() {
     anonymous.login("root").await.run("UserDelete {name: ann}").await;
     let long = "x".repeat(10_000);
     ann.is_refused(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn few_anonymous_calls_wait_for_the_leader() {
+    let mut cluster = unstarted(&balsa(), 3, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    (1..3).for_each(|node| cluster.process(node).pause().expect("it runs"));
+    let call = |caller: Caller| async move { caller.call(READ).await };
+    let mut calls: JoinSet<_> = std::iter::repeat_n(anonymous, 1100).map(call).collect();
+    // Those that wait end with a timeout.
+    loop {
+        let answer = calls.join_next().await.expect("some do not wait").expect("no panic");
+        if answer.is_err_and(|error| error.contains("user name is empty")) {
+            break;
+        }
+    }
+    (1..3).for_each(|node| cluster.process(node).resume().expect("it runs"));
 }
