@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -180,8 +180,10 @@ fn create_all(path: &Path) -> io::Result<()> {
     sync_path(parent)
 }
 
+/// As in etcd, only the owner may enter the folder. Otherwise each user of the machine could read
+/// all keys.
 fn create_one(path: &Path) -> io::Result<()> {
-    match fs::create_dir(path) {
+    match fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
         other => other,
     }
@@ -353,6 +355,7 @@ mod tests {
     fn files_folders_and_locks_work() {
         let temp = tempfile::tempdir().unwrap();
         let files = OsFiles::new(temp.path().join("a/b")).unwrap();
+        assert_eq!(fs::metadata(temp.path().join("a/b")).unwrap().mode() & 0o777, 0o700);
         let file = files.create("one").unwrap();
         file.preallocate(100).unwrap();
         file.write_at(10, b"here").unwrap();
