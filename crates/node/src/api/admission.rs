@@ -21,9 +21,10 @@ use std::time::Duration;
 use axum::BoxError;
 use axum::body::Body as HttpBody;
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use http::{Extensions, Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Sleep;
 use tokio_util::either::Either;
 use tonic::Status;
@@ -150,7 +151,7 @@ where
     match authenticator.admit(&mut request).await {
         Ok(None) => service.call(request).await,
         Ok(Some(anonymous)) => {
-            request.body_mut().bytes_left = MAX_ANONYMOUS_BYTES as u64;
+            request.body_mut().limit(MAX_ANONYMOUS_BYTES);
             let mut response = service.call(request).await?;
             response.extensions_mut().insert(anonymous);
             Ok(response)
@@ -194,6 +195,28 @@ impl RequestBody {
         permit: Option<Arc<RequestPermit>>,
     ) -> RequestBody {
         RequestBody { inner, bytes, permit, bytes_left: u64::MAX, deadline: None }
+    }
+
+    /// Makes reading fail after this many bytes. A task reads them as they arrive, and drops the
+    /// rest. Otherwise HTTP/2 would buffer a megabyte while the service does not read.
+    fn limit(&mut self, max_bytes: usize) {
+        let mut chunks = std::mem::take(&mut self.inner).into_data_stream();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let mut bytes = 0;
+            while bytes <= max_bytes {
+                let chunk = tokio::select! {
+                    chunk = chunks.next() => chunk,
+                    () = sender.closed() => None,
+                };
+                let Some(chunk) = chunk else { return };
+                bytes += chunk.as_ref().map_or(max_bytes + 1, |chunk| chunk.len().max(1));
+                // A slice would keep the whole buffer of the connection in memory.
+                let _ = sender.send(chunk.map(|chunk| Bytes::copy_from_slice(&chunk)));
+            }
+        });
+        self.inner = HttpBody::from_stream(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        self.bytes_left = max_bytes as u64;
     }
 
     fn is_too_late(&mut self, context: &mut Context<'_>) -> bool {
@@ -587,5 +610,20 @@ mod tests {
         assert_eq!(other.add_bytes(6), Err(Overloaded));
         drop(large);
         other.add_bytes(6).expect("it is the only one now");
+    }
+
+    #[tokio::test]
+    async fn a_body_above_its_limit_is_dropped_though_the_service_does_not_read() {
+        let (client, mut sent) = mpsc::unbounded_channel::<Result<Bytes, Infallible>>();
+        let body = HttpBody::from_stream(stream::poll_fn(move |cx| sent.poll_recv(cx)));
+        let mut body = RequestBody::new(body, Arc::default(), None);
+        body.limit(4);
+        ["four", "more"].into_iter().for_each(|text| client.send(Ok(text.into())).unwrap());
+        tokio::time::timeout(Duration::from_secs(30), client.closed())
+            .await
+            .expect("it is dropped");
+        let mut chunks = HttpBody::new(body).into_data_stream();
+        assert_eq!(chunks.next().await.unwrap().unwrap(), "four");
+        assert!(chunks.next().await.unwrap().is_err());
     }
 }
