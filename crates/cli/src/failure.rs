@@ -137,7 +137,10 @@ impl From<Status> for Failure {
         };
         let mut failure = Failure::from_response(&status);
         if status.message() == "etcdserver: user name is empty" {
-            failure = failure.with_hint("if authentication is enabled, give --user");
+            failure = failure.with_hint(
+                "if authentication is enabled, give --user; a certificate is a user only if the \
+                 server has --client-cert-auth",
+            );
         }
         Failure { retry, ..failure }
     }

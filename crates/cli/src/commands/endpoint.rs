@@ -51,6 +51,10 @@ pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
         );
         Failure { message: Some(message), ..failure }
     })?;
+    for member in list.members.iter().filter(|member| member.client_ur_ls.is_empty()) {
+        let id = member.id;
+        terminal::print_note(format_args!("member {id:x} is not asked: it has never joined"));
+    }
     Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 

@@ -350,7 +350,13 @@ impl Servers {
         self.current = number;
         let login = Connection::new(&self.settings, channel, self.require_leader);
         let login = timeout_at(deadline, login).await;
-        let connection = login.map_err(|_| timed_out(self.name(), RequestKind::Read))??;
+        let connection = login.map_err(|_| {
+            Failure::deadline().with_hint(format_args!(
+                "{} did not answer the login in time. A login needs a leader; its page /readyz \
+                 and its log show whether there is one",
+                self.name()
+            ))
+        })??;
         Ok(self.open.insert(connection).clone())
     }
 
