@@ -49,10 +49,11 @@ async fn ten_thousand_watches_get_each_event_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 2 minutes, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes 4 minutes, and needs an idle machine; run by `make proofs`"]
 async fn ten_thousand_watches_hardly_delay_writes() {
+    // Many short rounds, so that a slow period of the disk affects both sides.
     for streams in STREAMS {
-        let [alone, watched] = write_and_watch(streams, 3, Duration::from_secs(10)).await;
+        let [alone, watched] = write_and_watch(streams, 20, Duration::from_secs(2)).await;
         assert!(watched <= alone.mul_f64(P99_FACTOR), "the p99 rose from {alone:?} to {watched:?}");
     }
 }
@@ -83,6 +84,11 @@ async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Dura
         assert_eq!(wrong, None, "the watch and the revisions of its events");
         assert_eq!(events.len(), writes.events.len(), "watches with events");
         watched.extend(writes.latencies);
+        // Otherwise the end of the watches would delay the next writes without them.
+        let began = Instant::now();
+        while cluster.metric(leader, "etcd_debugging_mvcc_watcher_total").await > 0.0 {
+            assert!(began.elapsed() < STEP_TIMEOUT, "the watches do not end");
+        }
     }
     let result = [alone, watched].map(p99);
     let [alone, watched] = result;
