@@ -44,7 +44,7 @@ PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
 # What `make fuzz` runs, and for how many seconds each.
-FUZZ_TARGETS ?= frames memberships log snapshots commands installations requests tokens
+FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run small deps build dist test proofs compat check sim instructions fuzz bench fmt doc clean

@@ -1,9 +1,11 @@
 //! Fuzz targets for the state machine: commands in the log, and the state in a snapshot.
 
+use std::io::Cursor;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use kv_statemachine::backup::{self, Export, Imported};
 use kv_statemachine::{
     CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
@@ -125,6 +127,46 @@ pub fn snapshot_installations(bytes: &[u8]) {
             let _ = replica.idle();
         }
     }
+}
+
+/// Imports a damaged backup. It must be refused, or give a state that can be read, written, and
+/// backed up and imported again.
+pub fn backups(bytes: &[u8]) {
+    let export = |machine: &KvStateMachine| {
+        let mut file = Vec::new();
+        let export = Export::measure(machine.reader().view(), &|| false);
+        export.and_then(|export| export.write(&mut file)).expect("the state is consistent");
+        file
+    };
+    let import = |file: &[u8]| {
+        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store = Arc::new(store.expect("it opens"));
+        backup::import(Cursor::new(file), store, bootstrap().membership, 0)
+    };
+    let (mut input, mut file) = (Input::new(bytes), export(&replica()));
+    for _ in 0..=input.below(6) {
+        // The rest of each page is empty.
+        let from = input.below(file.len() / 4096) * 4096 + input.below(200);
+        let damage = input.short_bytes();
+        file[from..].iter_mut().zip(damage).for_each(|(byte, damage)| *byte = *damage);
+    }
+    let _ = backup::unapplied_entries(Cursor::new(&file), [Ok(input.rest())]);
+    let imported = memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || import(&file));
+    let Ok(Imported { mut machine, .. }) = imported else { return };
+    let revision = machine.reader().view().revision();
+    for operation in [
+        Operation::Put(PutRequest::of("a", "again")),
+        Operation::RevokeLease { lease: 1 },
+        Operation::Compact(CompactRequest { revision }),
+    ] {
+        let view = machine.reader().view();
+        let revision = view.compact_revision().max(2).min(view.revision());
+        let all = RangeRequest { revision, limit: 1, ..RangeRequest::of(KeyRange::prefix("")) };
+        view.range(&all).expect("the state is consistent");
+        let entry = next_entry(&machine, codec::encode_as(&Caller::Node, &operation));
+        apply(&mut machine, &entry).expect("the state is consistent");
+    }
+    import(&export(&machine)).expect("a backup of it is valid");
 }
 
 /// The file of a valid snapshot, changed at up to five places.

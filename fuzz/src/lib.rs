@@ -9,6 +9,7 @@
 //! | [`snapshots::snapshots`] | the chunks of a snapshot, and damage to the received snapshot |
 //! | [`commands::commands`] | commands in the log |
 //! | [`commands::snapshot_installations`], run as `installations` | the state in a snapshot |
+//! | [`commands::backups`] | damage to a backup; etcd's write-ahead log |
 //! | [`requests::requests`] | a client's request |
 //! | [`tokens::tokens`] | a JSON Web Token, its claims, and its keys |
 //!

@@ -111,7 +111,7 @@ const COMMANDS: [(&str, bool); 25] = [
     ("version", true),
     ("lease", true),
     ("member", true),
-    ("snapshot", false),
+    ("snapshot", true),
     ("make-mirror", true),
     ("lock", true),
     ("elect", true),

@@ -33,12 +33,15 @@
 //!
 //! **[Background jobs](background)** propose requests without a client, such as compactions.
 //!
+//! **[Backups](backup)** have the format of etcd's snapshots.
+//!
 //! Requests and responses have etcd's fields with etcd's meaning, corner cases included. A comment
 //! says where the source is etcd's behaviour rather than its documentation.
 
 mod alarm;
 pub mod auth;
 pub mod background;
+pub mod backup;
 mod check;
 pub mod codec;
 mod counts;

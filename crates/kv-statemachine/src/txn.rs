@@ -535,20 +535,29 @@ impl Writer {
         Change { main: self.revision + 1, sub: self.changes }
     }
 
-    /// Writes the rows of a change. `ended` is the version that the change replaced or deleted.
     fn record(&mut self, at: Change, kind: ChangeKind, key: Bytes, ended: Option<&Version>) {
-        let id = Bytes::copy_from_slice(&at.encode());
-        // A read at an old revision finds a key's history by the marks, which are rows with the key
-        // and a change. So it need not follow all changes of the key back from the latest one.
-        let is_marked =
-            kind.is_deletion() || ended.is_some_and(|old| old.version % MARK_INTERVAL == 0);
-        if is_marked {
-            self.overlay.put(MARKS, mark_key(&key, at), Bytes::new());
-        }
-        if let Some(ended) = ended {
-            self.overlay.put(ENDED, id.clone(), ended.encode());
-        }
-        self.overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, key }.encode());
+        write_change(&mut self.overlay, at, kind, key, ended);
         self.changes = self.changes.checked_add(1).expect("a command makes fewer changes");
     }
+}
+
+/// Writes the history of a change. `ended` is the version that the change replaced or deleted.
+pub(crate) fn write_change(
+    overlay: &mut Overlay,
+    at: Change,
+    kind: ChangeKind,
+    key: Bytes,
+    ended: Option<&Version>,
+) {
+    let id = Bytes::copy_from_slice(&at.encode());
+    // A read at an old revision finds a key's history by the marks, which are rows with the key
+    // and a change. So it need not follow all changes of the key back from the latest one.
+    let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
+    if is_marked {
+        overlay.put(MARKS, mark_key(&key, at), Bytes::new());
+    }
+    if let Some(ended) = ended {
+        overlay.put(ENDED, id.clone(), ended.encode());
+    }
+    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, key }.encode());
 }

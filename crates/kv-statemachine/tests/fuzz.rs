@@ -26,3 +26,8 @@ fn any_state_is_installed_or_refused() {
 fn any_request_is_refused_or_is_the_same_after_decoding() {
     without_fuzzer::run("requests", 5000, requests::requests);
 }
+
+#[test]
+fn any_backup_is_imported_or_refused() {
+    without_fuzzer::run("backups", 2000, commands::backups);
+}

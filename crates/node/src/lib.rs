@@ -38,11 +38,12 @@ pub use kv_statemachine::{
 };
 #[cfg(feature = "node")]
 pub use node::{
-    Alarm, AlarmKind, AuthSettings, AutoCompaction, ChangePolicy, ChangeRefusal, Client,
+    Alarm, AlarmKind, AuthSettings, AutoCompaction, Backup, ChangePolicy, ChangeRefusal, Client,
     ClientLimits, Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver,
     Error, Founder, Header, HeldLease, HeldLock, KvSettings, LeaseCounts, LeaseTime, ListenAddress,
     MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus, Replicated, ReplicatedNode,
-    ReplicationError, StartError, TransportFactory, Watch, cluster_id, member_id,
+    ReplicationError, RestoreError, RestoreSource, Restored, StartError, TransportFactory, Watch,
+    cluster_id, member_id,
 };
 #[cfg(feature = "node")]
 pub use raft_core::{Index, Limits, NodeId, RoleName, Term};

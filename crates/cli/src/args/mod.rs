@@ -169,6 +169,12 @@ pub enum Command {
     Alarm(AlarmArgs),
     /// Frees the disk space of deleted and compacted data, at each endpoint.
     Defrag(DefragArgs),
+    /// Saves a backup.
+    Snapshot {
+        /// What to do.
+        #[command(subcommand)]
+        command: Option<SnapshotCommand>,
+    },
     /// Asks each endpoint for its health, status or hash.
     Endpoint(EndpointArgs),
     /// Shows the members of the cluster, and changes them.
@@ -616,6 +622,20 @@ pub enum AlarmCommand {
     Disarm {
         /// The command takes no arguments: any word is an error.
         #[arg(hide = true)]
+        words: Vec<OsString>,
+    },
+    /// Any other word.
+    #[command(external_subcommand)]
+    Other(Vec<OsString>),
+}
+
+/// What can be done with snapshots.
+#[derive(Clone, Debug, Subcommand)]
+pub enum SnapshotCommand {
+    /// Stores all data of one endpoint in a file, which `balsa restore` and etcdutl read.
+    Save {
+        /// The file.
+        #[arg(value_name = "FILE")]
         words: Vec<OsString>,
     },
     /// Any other word.

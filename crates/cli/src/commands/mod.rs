@@ -17,6 +17,7 @@ mod member;
 mod process;
 mod put;
 mod queue;
+mod snapshot;
 mod top;
 mod txn;
 mod watch;
@@ -58,6 +59,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
             Some(Command::Compaction(args)) => maintenance::run_compaction(globals, &args).await,
             Some(Command::Alarm(args)) => maintenance::run_alarm(globals, args).await,
             Some(Command::Defrag(args)) => maintenance::run_defrag(globals, &args).await,
+            Some(Command::Snapshot { command }) => snapshot::run(globals, command).await,
             Some(Command::Endpoint(args)) => endpoint::run(globals, args).await,
             Some(Command::Member(args)) => member::run(globals, args).await,
             Some(Command::Auth { command }) => auth::run_auth(globals, command).await,

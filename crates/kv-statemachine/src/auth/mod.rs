@@ -386,18 +386,27 @@ impl AuthState {
                 self.set_role(overlay, role, permissions);
             }
         }
-        self.status.revision = revision;
-        overlay.put(META, STATUS_KEY.into(), codec::status_row(&self.status));
-        meta::write_format_with_auth(overlay);
+        self.set_status(overlay, AuthStatus { revision, ..self.status });
         Ok(())
     }
 
-    fn set_user(&mut self, overlay: &mut Overlay, name: String, user: User) {
+    pub(crate) fn set_status(&mut self, overlay: &mut Overlay, status: AuthStatus) {
+        overlay.put(META, STATUS_KEY.into(), codec::status_row(&status));
+        meta::write_format_with_auth(overlay);
+        self.status = status;
+    }
+
+    pub(crate) fn set_user(&mut self, overlay: &mut Overlay, name: String, user: User) {
         overlay.put(META, row_key(USER_PREFIX, &name), codec::user_row(&user));
         self.users.insert_mut(name, user);
     }
 
-    fn set_role(&mut self, overlay: &mut Overlay, name: String, permissions: Vec<Permission>) {
+    pub(crate) fn set_role(
+        &mut self,
+        overlay: &mut Overlay,
+        name: String,
+        permissions: Vec<Permission>,
+    ) {
         let role = Role::new(permissions);
         overlay.put(META, row_key(ROLE_PREFIX, &name), codec::role_row(&role));
         self.roles.insert_mut(name, role);

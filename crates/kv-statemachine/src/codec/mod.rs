@@ -7,6 +7,7 @@
 //! payload cannot be decoded at all, that is the same on all replicas, so the reply is an error.
 
 pub mod auth;
+pub(crate) mod backup;
 pub mod requests;
 
 use bytes::Bytes;

@@ -4,10 +4,9 @@ use bytes::Bytes;
 use raft_storage::{Order, StorageError};
 use twox_hash::XxHash3_128;
 
-use super::rows::{
-    Change, ENDED, LATEST, LEASES, Version, changes, ended_version, latest, put_varint,
-};
+use super::rows::{Change, ENDED, LATEST, LEASES, changes, ended_version, latest};
 use super::snapshot::Snapshot;
+use crate::codec::backup as codec;
 use crate::error::{KvError, ReadError};
 use crate::request::KeyRange;
 use crate::response::{HashKv, StateHash};
@@ -51,8 +50,8 @@ pub(crate) fn hash_kv(
         let compacted = row.at.main <= snapshot.compact_revision;
         if row.kind.is_deletion() {
             if !compacted {
-                hash = crc32c::crc32c_append(hash, &etcd_key(row.at, true));
-                hash = crc32c::crc32c_append(hash, &etcd_value(&row.key, None));
+                hash = crc32c::crc32c_append(hash, &codec::change(row.at, true));
+                hash = crc32c::crc32c_append(hash, &codec::key_value(&row.key, None));
             }
             continue;
         }
@@ -73,8 +72,8 @@ pub(crate) fn hash_kv(
             || alive_at(last_revision)
             || (none_alive && alive_at(snapshot.compact_revision));
         if is_included {
-            hash = crc32c::crc32c_append(hash, &etcd_key(row.at, false));
-            hash = crc32c::crc32c_append(hash, &etcd_value(&row.key, Some(&version)));
+            hash = crc32c::crc32c_append(hash, &codec::change(row.at, false));
+            hash = crc32c::crc32c_append(hash, &codec::key_value(&row.key, Some(&version)));
         }
     }
     Ok(HashKv {
@@ -129,45 +128,5 @@ impl RowHasher {
         self.0.write(key);
         self.0.write(&(value.len() as u64).to_be_bytes());
         self.0.write(value);
-    }
-}
-
-fn etcd_key(at: Change, deleted: bool) -> Vec<u8> {
-    let mut out = Vec::with_capacity(18);
-    out.extend_from_slice(&at.main.to_be_bytes());
-    out.push(b'_');
-    out.extend_from_slice(&u64::from(at.sub).to_be_bytes());
-    if deleted {
-        out.push(b't');
-    }
-    out
-}
-
-/// The message `mvccpb.KeyValue`. Fields with default values are omitted.
-fn etcd_value(key: &[u8], version: Option<&Version>) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_bytes(&mut out, 1, key);
-    if let Some(version) = version {
-        put_number(&mut out, 2, version.create);
-        put_number(&mut out, 3, version.written.main);
-        put_number(&mut out, 4, version.version);
-        put_bytes(&mut out, 5, &version.value);
-        put_number(&mut out, 6, version.lease);
-    }
-    out
-}
-
-fn put_number(out: &mut Vec<u8>, field: u64, number: i64) {
-    if number != 0 {
-        put_varint(out, field << 3);
-        put_varint(out, number as u64);
-    }
-}
-
-fn put_bytes(out: &mut Vec<u8>, field: u64, bytes: &[u8]) {
-    if !bytes.is_empty() {
-        put_varint(out, (field << 3) + 2);
-        put_varint(out, bytes.len() as u64);
-        out.extend_from_slice(bytes);
     }
 }

@@ -285,6 +285,21 @@ pub(crate) fn ended_version(
     first.map_or(Ok(None), |first| follow_changes(view, first, after))
 }
 
+/// The version that a put wrote, and the revision that ended it, if it has ended.
+pub(crate) fn written_version(
+    view: &dyn StateView,
+    key: &[u8],
+    at: Change,
+) -> Result<(Version, Option<i64>), StorageError> {
+    let newest = match latest(view, key)? {
+        Some(version) if version.written == at => return Ok((version, None)),
+        newest => newest.map(|version| version.written),
+    };
+    let found = ended_version(view, key, newest, at)?.filter(|(version, _)| version.written == at);
+    let (version, end) = found.ok_or_else(|| corrupt("ended", &at.encode()))?;
+    Ok((version, Some(end)))
+}
+
 /// Follows the changes of a key from `change` back to the one that ended the version that was
 /// current right after the change `after`. `None` if the key did not exist then.
 pub(crate) fn follow_changes(
@@ -327,7 +342,7 @@ pub(crate) fn read_latest(
 
 /// Appends a number as LEB128: seven bits a byte, the lowest first. The top bit is set if more
 /// bytes follow.
-pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;

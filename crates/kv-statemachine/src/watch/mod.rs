@@ -43,9 +43,7 @@ use bytes::Bytes;
 use raft_storage::{StateView, StorageError};
 
 use crate::limits::MAX_WATCH_QUEUE_BYTES;
-use crate::mvcc::rows::{
-    Change, ChangeKind, ChangeRow, ENDED, Version, changes, corrupt, ended_version, latest,
-};
+use crate::mvcc::rows::{Change, ChangeKind, ChangeRow, ENDED, Version, changes, written_version};
 use crate::request::KeyRange;
 use crate::response::KeyValue;
 use crate::view::KvView;
@@ -427,16 +425,6 @@ fn read_event(
         let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
         return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
-    let kv = written_version(view, key, *at)?.to_kv(key);
+    let kv = written_version(view, key, *at)?.0.to_kv(key);
     Ok(Event { kind: EventKind::Put, kv, prev_kv })
-}
-
-/// The version that a change wrote.
-fn written_version(view: &dyn StateView, key: &[u8], at: Change) -> Result<Version, StorageError> {
-    let newest = match latest(view, key)? {
-        Some(version) if version.written == at => return Ok(version),
-        newest => newest.map(|version| version.written),
-    };
-    let found = ended_version(view, key, newest, at)?.map(|(version, _)| version);
-    found.filter(|version| version.written == at).ok_or_else(|| corrupt("ended", &at.encode()))
 }

@@ -2,6 +2,7 @@
 //! for its errors and for its costs.
 
 mod against_model;
+mod backups;
 mod cost;
 mod determinism;
 mod errors;

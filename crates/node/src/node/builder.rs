@@ -125,9 +125,10 @@ pub enum StartError {
     },
     /// The folder holds data of etcd, which a new, empty store would replace.
     #[error(
-        "{folder} holds the data of etcd, which balsa cannot read: it would begin with an empty \
-         store. To keep the data, start etcd there again and copy it (\"Move in from etcd\" in \
-         docs/operations.md); to begin without it, name an empty folder with --data-dir"
+        "{folder} holds the data of etcd, and balsa would begin with an empty store. To keep the \
+         data, convert them (docs/migration.md): balsa restore --from-data-dir {folder} --data-dir \
+         NEW --name NAME --initial-cluster MEMBERS. To begin without them, name an empty folder \
+         with --data-dir"
     )]
     EtcdData {
         /// The folder with the data of etcd.
@@ -521,6 +522,19 @@ impl Settings {
         vec![Founder { name: self.name.clone(), peer_urls }]
     }
 
+    /// Checks that this node has certificates, if it needs them to reach a founder.
+    pub fn check_peer_tls(&self) -> Result<(), StartError> {
+        let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
+        for url in self.founders.iter().flat_map(|founder| &founder.peer_urls) {
+            if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
+                return Err(StartError::Config(format!(
+                    "{url} needs TLS between peers: set --peer-cert-file and --peer-key-file"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the founders, and returns this member among them. Without any founder, this member
     /// becomes the only one.
     pub fn find_own_founder(&mut self) -> Result<Founder, StartError> {
@@ -538,12 +552,7 @@ impl Settings {
                 return Err(StartError::Config(format!("member {name:?} has no peer URL")));
             }
             for url in &founder.peer_urls {
-                let needs_tls = url.parse::<PeerAddress>()?.is_tls() && self.transport.is_none();
-                if needs_tls && self.peer_options.tls.is_none() {
-                    return Err(StartError::Config(format!(
-                        "{url} needs TLS between peers: set --peer-cert-file and --peer-key-file"
-                    )));
-                }
+                url.parse::<PeerAddress>()?;
             }
         }
         let is_own = |founder: &&Founder| founder.name == self.name;

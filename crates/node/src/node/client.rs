@@ -184,6 +184,8 @@ pub(super) struct Inner {
     pub history_permits: Arc<Semaphore>,
     /// Limits how many hashes are computed at a time.
     pub hash_permits: Arc<Semaphore>,
+    /// Limits how many backups are sent at a time.
+    pub backup_permits: Arc<Semaphore>,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
 }

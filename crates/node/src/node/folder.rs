@@ -16,7 +16,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{NodeId, SnapshotMeta};
@@ -44,10 +44,21 @@ const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
 /// This file exists while the data folder is being cleared.
 const CLEARING: &str = "clearing";
+/// This folder exists from the beginning of a [`Restore`] until it has succeeded.
+const RESTORING: &str = "restoring";
+/// This file exists from the end of a [`Restore`] until the first start.
+const RESTORED: &str = "restored";
+/// The root of a file system has this folder.
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// Returns which node and cluster a data folder belongs to; `None` if it is new. Nothing in it is
 /// opened or created. If a crash interrupted [`clear`], this completes it.
 pub fn identify(data_dir: &Path) -> Result<Option<FolderId>, StorageError> {
+    if is_there(&data_dir.join(RESTORING))? {
+        let why = "a restore into it has not finished: run `balsa restore` again, or delete the \
+                   folder to begin with an empty store";
+        return Err(refused(data_dir, why));
+    }
     if is_there(&data_dir.join(CLEARING))? {
         clear(data_dir)?;
     }
@@ -58,6 +69,83 @@ pub fn identify(data_dir: &Path) -> Result<Option<FolderId>, StorageError> {
 /// Whether the folder holds data of etcd.
 pub fn has_etcd_data(data_dir: &Path) -> Result<bool, StorageError> {
     is_there(&data_dir.join(ETCD_DATA))
+}
+
+/// A data folder that is being filled from a backup. No node starts with it until
+/// [`Restore::finish`], since the node would begin with an empty store.
+pub struct Restore<'a> {
+    data_dir: &'a Path,
+    /// The data folder itself, locked against other restores.
+    _lock: fs::File,
+}
+
+impl Restore<'_> {
+    /// Begins in a folder that has no files, or only those of a restore that did not finish.
+    pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
+        let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
+        files(data_dir)?;
+        let lock = fs::File::open(data_dir).map_err(failed)?;
+        lock.try_lock().map_err(|_| refused(data_dir, "another restore uses it"))?;
+        let mark = data_dir.join(RESTORING);
+        if is_there(&mark)? {
+            empty(&mark).map_err(failed)?;
+            clear(data_dir)?;
+        } else if has_files(data_dir).map_err(failed)? {
+            return Err(refused(data_dir, "it is not empty; restore into a new folder"));
+        }
+        files(&mark)?;
+        Ok(Restore { data_dir, _lock: lock })
+    }
+
+    /// A folder for temporary files.
+    pub fn temporary(&self) -> PathBuf {
+        self.data_dir.join(RESTORING)
+    }
+
+    /// Deletes the temporary files. From now on a node can start.
+    pub fn finish(self) -> Result<(), StorageError> {
+        let restored = self.data_dir.join(RESTORED);
+        let created = fs::File::create(&restored).and_then(|_| sync(self.data_dir));
+        created
+            .map_err(|error| StorageError::io("create", restored.display().to_string(), error))?;
+        let mark = self.temporary();
+        let removed = fs::remove_dir_all(&mark).and_then(|()| sync(self.data_dir));
+        removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+    }
+}
+
+impl Drop for Restore<'_> {
+    /// Frees the space of a restore that has failed. The mark stays.
+    fn drop(&mut self) {
+        let _ = empty(&self.temporary());
+    }
+}
+
+/// Whether the folder was restored, and no node has run with it yet.
+pub fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
+    is_there(&data_dir.join(RESTORED))
+}
+
+/// Records that a node runs with a restored folder.
+pub fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
+    let mark = data_dir.join(RESTORED);
+    let removed = fs::remove_file(&mark).and_then(|()| sync(data_dir));
+    removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+}
+
+/// Whether a folder has more than empty folders, which may be links or mount points.
+fn has_files(folder: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if !path.ends_with(LOST_AND_FOUND) && (!path.is_dir() || has_files(&path)?) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn refused(folder: &Path, why: &str) -> StorageError {
+    StorageError::Refused { folder: folder.display().to_string(), why: why.to_owned() }
 }
 
 fn is_there(path: &Path) -> Result<bool, StorageError> {
@@ -120,7 +208,7 @@ pub fn clear(data_dir: &Path) -> Result<(), StorageError> {
 fn empty(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.file_name() == "lost+found" {
+        if entry.file_name() == LOST_AND_FOUND {
             continue;
         }
         match entry.file_type()?.is_dir() {

@@ -31,7 +31,7 @@ use super::folder::Owner;
 use super::handle::{MemberRecords, NodeHandle};
 use super::member::Founder;
 use super::observer::{NodeObserver, peers, peers_of};
-use super::{folder, force_new_cluster, join, member};
+use super::{backup, folder, force_new_cluster, join, member};
 use crate::driver::recovery::{Stores, install_newest_snapshot};
 use crate::driver::{DriverConfig, Found};
 use crate::replica::{Ending, Replica};
@@ -74,6 +74,7 @@ pub struct StateFound {
 /// Identifies the data folder, asks the peers about this node, and opens log and snapshots.
 pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened, StartError> {
     let own = settings.find_own_founder()?;
+    settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = match settings.log {
@@ -120,6 +121,10 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
         }
         LogLocation::Custom(log) => (log, None),
     };
+    if storage_id.is_some() && folder::is_just_restored(&settings.data_dir)? {
+        backup::check_members(&settings, log.recovered().log.membership(), identity.node)?;
+        folder::use_restored(&settings.data_dir)?;
+    }
     let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
     if is_unused && !is_new && join::is_folder_abandoned(&runtime, &settings, &own, &identity).await
     {
@@ -355,6 +360,19 @@ impl Net {
 /// The node and cluster that the data folder belongs to. For a new folder they are computed from
 /// the settings.
 fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
+    let founding = founding_owner(settings, own)?;
+    let found = match settings.log {
+        LogLocation::Folder => folder::identify(&settings.data_dir)?,
+        LogLocation::Memory | LogLocation::Custom(_) => None,
+    };
+    Ok(match found {
+        Some(found) => Owner { node: found.node, cluster: found.cluster, ..founding },
+        None => founding,
+    })
+}
+
+/// The ids and the members of the cluster that the settings found.
+pub fn founding_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
     let bootstrap = member::bootstrap(&settings.founders, &settings.token);
     let ids = bootstrap.membership.members.keys().copied();
     if bootstrap.membership.members.len() != settings.founders.len() {
@@ -363,11 +381,6 @@ fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartErro
     }
     let cluster = member::cluster_id(ids);
     let node = member::member_id(&own.peer_urls, &settings.token);
-    let found = match settings.log {
-        LogLocation::Folder => folder::identify(&settings.data_dir)?,
-        LogLocation::Memory | LogLocation::Custom(_) => None,
-    };
-    let (node, cluster) = found.map_or((node, cluster), |found| (found.node, found.cluster));
     Ok(Owner { node, cluster, bootstrap })
 }
 
@@ -449,7 +462,7 @@ fn create_transport<R: Send + 'static>(
     Ok(Net::Grpc(Arc::new(transport)))
 }
 
-fn random() -> Result<u64, StartError> {
+pub fn random() -> Result<u64, StartError> {
     let failed = |error| StartError::System {
         what: "the system gives no random numbers",
         error: io::Error::other(error),

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_statemachine::StateHash;
 use raft_core::{Member, Membership, NodeId, SnapshotMeta};
 use sha1::{Digest, Sha1};
 
@@ -50,6 +51,13 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
     ids.sort_unstable();
     let ids: Vec<[u8; 8]> = ids.into_iter().map(u64::to_be_bytes).collect();
     first_bytes(ids.iter().map(<[u8; 8]>::as_slice))
+}
+
+/// The id of a cluster that begins with restored data. `founded` is the id that it would have
+/// without data. Raft assumes that all members begin with the same state, and never compares them.
+/// With this id, members with different states refuse each other.
+pub fn restored_cluster_id(founded: u64, state: StateHash) -> u64 {
+    first_bytes([&founded.to_be_bytes()[..], &state.0.to_be_bytes()].into_iter())
 }
 
 fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {

@@ -8,6 +8,7 @@
 
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server uses tokens"))]
 mod auth;
+mod backup;
 mod builder;
 mod change_rules;
 mod changes;
@@ -56,6 +57,7 @@ use crate::replica::Ending;
 use crate::runtime::NodeRuntime;
 
 pub use auth::AuthSettings;
+pub use backup::{Backup, RestoreError, RestoreSource, Restored};
 pub use builder::{KvSettings, NodeBuilder, StartError, TransportFactory};
 pub use change_rules::ChangePolicy;
 pub use client::{Client, ClientLimits, Consistency, Header, NodeStatus};
@@ -224,6 +226,7 @@ async fn start(builder: NodeBuilder) -> Result<Node, StartError> {
         rewrite_permits: Arc::new(Semaphore::new(MAX_REWRITTEN_BYTES as usize)),
         history_permits: Arc::new(Semaphore::new(watch::HISTORY_READERS)),
         hash_permits: Arc::new(Semaphore::new(client::HASHED_AT_A_TIME)),
+        backup_permits: Arc::new(Semaphore::new(backup::BACKUPS_AT_A_TIME)),
         stopping,
     }));
     let is_new = running.handle.client.set(Arc::downgrade(&client.inner)).is_ok();

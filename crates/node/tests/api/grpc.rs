@@ -238,8 +238,7 @@ async fn the_answer_to_defragment_has_no_header() {
 async fn services_that_do_not_exist_yet_answer_unimplemented() {
     let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let refused =
-        maintenance.snapshot(wire::SnapshotRequest {}).await.expect_err("it is not built");
+    let refused = maintenance.hash(wire::HashRequest {}).await.expect_err("it is not built");
     assert_eq!(refused.code(), Code::Unimplemented);
     assert!(refused.message().contains("is not served by this version"), "{refused}");
 }

@@ -13,6 +13,7 @@
 //! ```
 
 mod auth;
+mod backups;
 mod basics;
 mod broken_streams;
 mod catch_up;

@@ -1,10 +1,12 @@
 //! The service `etcdserverpb.Maintenance`.
 
+use futures_util::stream;
 use kv_statemachine::auth::Need;
+use kv_statemachine::backup::STORAGE_VERSION;
 use kv_statemachine::codec::requests;
 use proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
 use raft_core::NodeId;
-use tonic::codegen::tokio_stream::Empty;
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use wire::alarm_request::AlarmAction;
 
@@ -61,7 +63,7 @@ impl MaintenanceService {
 
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
-    type SnapshotStream = Empty<Result<wire::SnapshotResponse, Status>>;
+    type SnapshotStream = BoxStream<wire::SnapshotResponse>;
 
     async fn status(
         &self,
@@ -120,7 +122,16 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.not_served(&request, "Snapshot")
+        let backup = self.context.admit(&request, OnLearner::Serve)?.client.backup().await?;
+        let chunks = stream::try_unfold(backup, async |mut backup| {
+            let Some(blob) = backup.next().await? else { return Ok(None) };
+            // As in etcd, there is no header, and the SHA-256 at the end does not count.
+            let remaining_bytes = backup.remaining_bytes().saturating_sub(32);
+            let version = STORAGE_VERSION.to_owned();
+            let chunk = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
+            Ok(Some((chunk, backup)))
+        });
+        Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn move_leader(

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use balsa::api::{API_VERSION, BALSA_VERSION};
 
-use crate::flags::{DevSettings, describe_all};
+use crate::flags::{DevSettings, describe, describe_all};
 
 /// Whether this build can keep the state on disk.
 pub const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");
@@ -28,6 +28,7 @@ pub fn usage() -> String {
          \n\
          \x20 balsa [flags]      Run a node.\n\
          \x20 balsa --version    Tell the versions.\n\
+         \x20 balsa restore FILE Make a data folder from a snapshot; see `balsa restore --help`.\n\
          \x20 balsa dev [flags]  Run a cluster on this machine; `balsa dev --help` tells more.\n\
          \n\
          Flags are those of etcd. Each can be set as a variable, ETCD_NAME for --name, or\n\
@@ -54,6 +55,24 @@ pub fn dev_usage() -> String {
          Flags:\n\n",
     );
     list(&mut text, DevSettings::describe());
+    text
+}
+
+/// The text of `balsa restore --help`.
+pub fn restore_usage() -> String {
+    let mut text = String::from(
+        "Usage:\n\
+         \n\
+         \x20 balsa restore FILE [flags]                    From a snapshot of Balsa or etcd.\n\
+         \x20 balsa restore --from-data-dir FOLDER [flags]  From the data of a stopped etcd.\n\
+         \n\
+         Makes the data folder of one member of a new cluster. Run it for each member, with the\n\
+         same data, and then start them. Revisions, history, leases, users and roles are kept.\n\
+         Variables and configuration files are not read.\n\
+         \n\
+         Flags:\n\n",
+    );
+    list(&mut text, describe(crate::restore::FLAGS));
     text
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! balsa [flags]            runs a node
+//! balsa restore FILE       makes a data folder from a snapshot
 //! balsa dev --nodes 3      runs a cluster on this machine, to try things
 //! ```
 
@@ -10,12 +11,14 @@ mod flags;
 mod help;
 mod ignored;
 mod log;
+mod restore;
 mod serve;
 
 use std::process::ExitCode;
 
 use flags::{DevSettings, FlagError, Task};
 use mimalloc::MiMalloc;
+use restore::RestoreSettings;
 
 /// Many threads allocate small objects for requests. The system's allocator took a tenth of a
 /// write's CPU time; this one takes half of that.
@@ -31,6 +34,9 @@ fn main() -> ExitCode {
     let mut line = std::env::args().skip(1).peekable();
     if line.next_if(|word| word == "dev").is_some() {
         return develop(line);
+    }
+    if line.next_if(|word| word == "restore").is_some() {
+        return restore(line);
     }
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -62,6 +68,20 @@ fn develop(line: impl Iterator<Item = String>) -> ExitCode {
         Ok(Some(settings)) => dev::run(settings),
         Ok(None) => {
             print!("{}", help::dev_usage());
+            ExitCode::SUCCESS
+        }
+        Err(error) => refuse_flags(&error),
+    }
+}
+
+fn restore(line: impl Iterator<Item = String>) -> ExitCode {
+    match RestoreSettings::read(line) {
+        Ok(Some(settings)) => match settings.run() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => refuse(&error.to_string(), EXIT_FAILURE),
+        },
+        Ok(None) => {
+            print!("{}", help::restore_usage());
             ExitCode::SUCCESS
         }
         Err(error) => refuse_flags(&error),

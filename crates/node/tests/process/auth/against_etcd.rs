@@ -5,7 +5,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Caller, HS256, METHODS, USERS, lines, unstarted};
+use super::{Caller, HS256, METHODS, USERS, lines, start_with_users, unstarted};
+use crate::backups;
 use crate::harness::{balsa, etcd_tools};
 
 /// What exists before each caller begins. Lease 1 has a key of `ann`, and lease 2 has another key.
@@ -56,9 +57,7 @@ fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     let method = line.split(' ').next().unwrap_or_default();
     match (caller, method) {
         // These methods are not implemented yet.
-        ("root" | "before", "Snapshot" | "Hash" | "Downgrade") => {
-            error.starts_with("Unimplemented")
-        }
+        ("root" | "before", "Hash" | "Downgrade") => error.starts_with("Unimplemented"),
         // After a change of the password, etcd accepts a JWT for all that is not about keys.
         ("old password", _) if error.ends_with("revision of auth store is old") => true,
         // etcd ends this stream without a reason.
@@ -101,7 +100,7 @@ async fn answers(program: &Path, flags: &str) -> Vec<Answer> {
 
 /// Removes what differs between two runs.
 fn masked(line: &str, mut answer: Value) -> Value {
-    if line.starts_with("Status") || line.starts_with("Member") {
+    if ["Status", "Member", "Snapshot"].iter().any(|method| line.starts_with(method)) {
         return Value::Null;
     }
     let message = match answer.get_mut("rangeResponse") {
@@ -114,4 +113,48 @@ fn masked(line: &str, mut answer: Value) -> Value {
         message["TTL"].take();
     }
     answer
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_move_from_etcd_to_balsa_and_back() {
+    let mut cluster = unstarted(&etcd_tools().join("etcd"), 1, "");
+    let mut root = start_with_users(&mut cluster).await.login("root").await;
+    root.run("UserAdd {name: certified, options: {no_password: true}}").await;
+    let (endpoint, url) = (cluster.endpoints().swap_remove(0), cluster.peer_url(0));
+    let questions = "
+        AuthStatus {}
+        UserList {}
+        UserGet {name: ann}
+        RoleGet {role: app}
+        Authenticate {name: certified, password: pw}";
+    let ask = async |root: Caller| {
+        let mut answers = Vec::new();
+        for line in lines(questions) {
+            answers.push(root.call(line).await.map(|answer| masked(line, answer)));
+        }
+        answers
+    };
+    for (program, restore, user, starts) in [
+        (balsa(), "balsa restore", "first", 2),
+        (etcd_tools().join("etcd"), "etcdutl snapshot restore", "second", 3),
+    ] {
+        root.run(&format!("UserAdd {{name: {user}, password: pw}}")).await;
+        let expected = ask(root).await;
+        let script = format!(
+            "kvctl --endpoints {endpoint} --user root:pw snapshot save db
+            {restore} db --name n1 --data-dir {user}1 --initial-cluster n1={url} \
+                --initial-advertise-peer-urls {url}"
+        );
+        backups::succeed(cluster.folder(), &script);
+        backups::stop(&mut cluster);
+        backups::use_folders(&mut cluster, &program, user);
+        cluster.start().expect("it starts");
+        cluster.wait_for_log_lines(0, &["serving client traffic"], starts).await;
+        let anonymous = Caller::at(&cluster, 0).await;
+        anonymous.is_refused("Range {key: app/1}", "user name is empty").await;
+        anonymous.login(user).await.is_refused("Range {key: app/1}", "permission denied").await;
+        anonymous.login("ann").await.run("Range {key: app/1}").await;
+        root = anonymous.login("root").await;
+        assert_eq!(ask(root.clone()).await, expected);
+    }
 }

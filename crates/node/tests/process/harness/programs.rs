@@ -13,7 +13,7 @@ pub fn balsa() -> PathBuf {
     env::var_os(OTHER_PROGRAM).map_or_else(|| env!("CARGO_BIN_EXE_balsa").into(), PathBuf::from)
 }
 
-/// The folder with the programs `etcd` and `etcdctl`. They are built at the first call.
+/// The folder with the programs `etcd`, `etcdctl` and `etcdutl`. They are built at the first call.
 pub fn etcd_tools() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(build)

@@ -34,7 +34,7 @@ pub struct DevSettings {
 impl DevSettings {
     /// Parses the command line after `balsa dev`; `None` if it asks for help.
     pub fn read(line: impl IntoIterator<Item = String>) -> Result<Option<DevSettings>, FlagError> {
-        let line = parse_args(line, FLAGS)?;
+        let line = parse_args(line, FLAGS, 0)?;
         if line.help {
             return Ok(None);
         }

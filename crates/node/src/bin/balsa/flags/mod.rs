@@ -10,7 +10,7 @@
 mod dev;
 mod file;
 mod settings;
-mod table;
+pub mod table;
 mod tls;
 mod values;
 
@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use table::{EXPERIMENTAL, Flag, Kind};
-use values::Values;
 
 pub use dev::DevSettings;
-pub use settings::{ClusterState, LogFormat, Settings, Sockets};
+pub use settings::{ClusterState, Founder, LogFormat, Settings, Sockets, founders};
+pub use values::Values;
 
 /// What the program should do.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub fn read(
     line: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Task, FlagError> {
-    let line = parse_args(line, table::FLAGS)?;
+    let line = parse_args(line, table::FLAGS, 0)?;
     if line.help {
         return Ok(Task::Help);
     }
@@ -66,7 +66,8 @@ pub fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'sta
     describe(table::FLAGS)
 }
 
-fn describe(
+/// The implemented ones of some flags: name, description, default.
+pub fn describe(
     flags: &'static [table::Flag],
 ) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     flags.iter().filter_map(|flag| match flag.role {
@@ -120,6 +121,8 @@ impl FlagError {
 pub struct Args {
     /// The flags with their values, in order.
     pub flags: Vec<(&'static str, String)>,
+    /// The words that belong to no flag.
+    pub words: Vec<String>,
     /// Whether there is `--help`.
     pub help: bool,
     /// Warnings about experimental flags of etcd.
@@ -127,10 +130,12 @@ pub struct Args {
 }
 
 /// Parses a command line with these flags, without the program's name. The syntax is that of Go:
-/// `--name x`, `--name=x`, `-name x`, and for switches the name alone.
+/// `--name x`, `--name=x`, `-name x`, and for switches the name alone. Up to `max_words` other words
+/// may stand between the flags.
 pub fn parse_args(
     args: impl IntoIterator<Item = String>,
     flags: &'static [Flag],
+    max_words: usize,
 ) -> Result<Args, FlagError> {
     let mut parsed = Args::default();
     let mut args = args.into_iter().peekable();
@@ -139,7 +144,11 @@ pub fn parse_args(
             return args.next().map_or(Ok(parsed), |arg| Err(not_a_flag(&arg)));
         }
         let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            return Err(not_a_flag(&arg));
+            if parsed.words.len() == max_words {
+                return Err(not_a_flag(&arg));
+            }
+            parsed.words.push(arg);
+            continue;
         };
         let (name, value) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -325,7 +334,7 @@ tls-max-version: 'TLS1.3'
     }
 
     fn parsed(line: &str) -> Result<Args, FlagError> {
-        parse_args(line.split_whitespace().map(str::to_owned), FLAGS)
+        parse_args(line.split_whitespace().map(str::to_owned), FLAGS, 0)
     }
 
     fn flags(line: &str) -> Vec<(&'static str, String)> {

@@ -47,7 +47,8 @@ use Role::{Ignored, Implemented, Missing, NoEffect};
 /// The error for flags with which a node would find its cluster by itself.
 pub const NO_DISCOVERY: &str = "discovery is not built; name the members with --initial-cluster";
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str, role: Role) -> Flag {
+/// A flag with any role.
+pub const fn flag(name: &'static str, kind: Kind, default: &'static str, role: Role) -> Flag {
     Flag { name, kind, default, role }
 }
 

@@ -9,23 +9,29 @@ use balsa::ListenAddress;
 use raft_net::socket::host_of_unix_socket;
 
 use super::FlagError;
-use super::table::{FEATURES, FLAGS, Kind, Role, find};
+use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};
 
 /// The values that are set, and the defaults of the others.
 #[derive(Debug)]
 pub struct Values {
+    flags: &'static [Flag],
     given: BTreeMap<&'static str, String>,
 }
 
 impl Values {
+    /// The values of a node's flags.
     pub fn new(given: BTreeMap<&'static str, String>) -> Values {
-        Values { given }
+        Values::of(FLAGS, given)
+    }
+
+    pub fn of(flags: &'static [Flag], given: BTreeMap<&'static str, String>) -> Values {
+        Values { flags, given }
     }
 
     /// Refuses flags that promise something that is not implemented, and warns about flags without
     /// effect.
     pub fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
-        for flag in FLAGS {
+        for flag in self.flags {
             let Some(value) = self.given.get(flag.name) else { continue };
             if self.is_default(flag.name, flag.kind, flag.default)? {
                 continue;
@@ -70,7 +76,7 @@ impl Values {
 
     /// The value as text.
     pub fn text(&self, name: &'static str) -> &str {
-        let default = || find(FLAGS, name).expect("the flag is in the table").default;
+        let default = || find(self.flags, name).expect("the flag is in the table").default;
         self.given.get(name).map_or_else(default, String::as_str)
     }
 

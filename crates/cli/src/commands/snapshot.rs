@@ -1,0 +1,91 @@
+//! `snapshot save`: stores a backup of one member in a file.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use proto::etcdserverpb::SnapshotRequest;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use tempfile::NamedTempFile;
+use tokio::time::{Instant, timeout};
+
+use super::{bad_arguments, print_help};
+use crate::args::{Globals, SnapshotCommand};
+use crate::connection::Servers;
+use crate::failure::{Exit, Failure};
+use crate::settings::Settings;
+use crate::terminal;
+
+/// Saves a snapshot. The file gets its name only when it is complete, checked and synced.
+///
+/// # Errors
+/// There is not exactly one file and one endpoint, the server refuses, or the transfer fails.
+pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<(), Failure> {
+    let words = match command {
+        None => return print_help(&["snapshot"], &[]),
+        Some(SnapshotCommand::Other(words)) => return Err(unknown_subcommand(&words)),
+        Some(SnapshotCommand::Save { words }) => words,
+    };
+    let [word] = words.as_slice() else {
+        return Err(bad_arguments("snapshot save expects one argument <filename>"));
+    };
+    let settings = Settings::resolve(globals)?;
+    if settings.endpoints.len() > 1 {
+        let all = settings.endpoints.join(" ");
+        let why = format!("snapshot must be requested to one selected node, not multiple [{all}]");
+        return Err(Failure::new(Exit::Interrupted, why));
+    }
+    let path = Path::new(word);
+    // As in etcdctl, the transfer has a time limit only if the flag is given.
+    let saved = match globals.command_timeout {
+        Some(limit) => timeout(limit, save(&settings, path)).await,
+        None => Ok(save(&settings, path).await),
+    };
+    let saved = saved.unwrap_or_else(|_| Err(Failure::deadline()));
+    let version = saved.map_err(|failure| Failure { exit: Exit::Interrupted, ..failure })?;
+    let mut text = format!("Snapshot saved at {}\n", path.display());
+    if !version.is_empty() {
+        text += &format!("Server version {version}\n");
+    }
+    terminal::print(text.as_bytes())
+}
+
+/// An error, not the help: a script that calls `snapshot restore` must not go on.
+fn unknown_subcommand(words: &[OsString]) -> Failure {
+    let word = words.first().map(|word| word.to_string_lossy()).unwrap_or_default();
+    bad_arguments(&format!("snapshot has no subcommand {word}")).with_hint(
+        "`balsa restore` restores a snapshot, and `etcdutl snapshot status` describes it",
+    )
+}
+
+/// Writes the snapshot to a temporary file, and renames that. Returns the server's version.
+async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
+    let failed = |error: io::Error| {
+        Failure::new(Exit::Error, format!("could not write {}: {error}", path.display()))
+    };
+    let folder = path.parent().filter(|folder| *folder != Path::new("")).unwrap_or(Path::new("."));
+    // It has a random name, since another save to the same path may run. Only the owner may read it.
+    let mut file = NamedTempFile::with_suffix_in(".part", folder).map_err(failed)?;
+    let deadline = Instant::now() + settings.command_timeout;
+    let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
+    let mut client = MaintenanceClient::new(connection.channel);
+    let mut chunks = client.snapshot(SnapshotRequest {}).await?.into_inner();
+
+    // The last bytes so far are not hashed yet, since the stream ends with the hash.
+    let (mut hash, mut end, mut version) = (Context::new(&SHA256), Vec::new(), String::new());
+    while let Some(chunk) = chunks.message().await? {
+        file.write_all(&chunk.blob).map_err(failed)?;
+        end.extend_from_slice(&chunk.blob);
+        hash.update(end.drain(..end.len().saturating_sub(SHA256_OUTPUT_LEN)).as_slice());
+        version = chunk.version;
+    }
+    if hash.finish().as_ref() != end {
+        return Err(Failure::new(Exit::Error, "the snapshot does not match its SHA-256"));
+    }
+    file.as_file().sync_all().map_err(failed)?;
+    file.persist(path).map_err(|error| failed(error.error))?;
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed)?;
+    Ok(version)
+}

@@ -1,0 +1,439 @@
+//! Reads and writes whole databases of [bbolt](https://github.com/etcd-io/bbolt), etcd's storage.
+//!
+//! A database is a list of pages. Each bucket is a B+tree, and one more tree lists the buckets.
+//!
+//! ```text
+//!   page 0, 1   meta     the page size, the root of the list of buckets, the number of pages
+//!   page 2 …    nodes    branches and leaves; a large node takes several pages
+//!
+//!   node     id u64, kind u16, count u16, further pages u32; the elements; their keys and values
+//!   element  of a branch: offset u32, key length u32, child's page u64
+//!            of a leaf: flags u32, offset u32, key length u32, value length u32
+//!   bucket   root page u64, sequence u64; if the root is 0, its only leaf follows
+//! ```
+//!
+//! Numbers are little-endian, and an offset counts from its element. Reader and writer keep only
+//! the nodes between a root and one leaf in memory.
+
+use std::io::{self, Read, Seek, SeekFrom, Write};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::{BackupError, invalid};
+
+/// The page size of written databases.
+const PAGE_BYTES: usize = 4096;
+/// The size of the header of a node, of an element, and of the header of a bucket.
+const HEADER_BYTES: usize = 16;
+/// The size of a meta page's content, without its checksum.
+const META_BYTES: usize = 56;
+const MAGIC: u32 = 0xED0C_DAED;
+const FORMAT: u32 = 2;
+/// In place of the page that lists the free pages: bbolt then finds them itself.
+const NO_FREE_LIST: u64 = u64::MAX;
+
+// The kinds of pages.
+const BRANCH: u16 = 1;
+const LEAF: u16 = 2;
+const META: u16 = 4;
+/// The flag of a leaf's element whose value is a bucket.
+const IS_BUCKET: u32 = 1;
+
+/// No valid tree is deeper.
+const MAX_DEPTH: usize = 64;
+
+/// The content of a meta page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Meta {
+    page_bytes: u32,
+    /// The root page of the list of buckets.
+    root: u64,
+    pages: u64,
+    /// Of the two meta pages, the one with the later transaction counts.
+    transaction: u64,
+}
+
+impl Meta {
+    /// The size of the database.
+    pub fn bytes(&self) -> u64 {
+        self.pages.saturating_mul(self.page_bytes.into())
+    }
+
+    /// Writes both meta pages.
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        for id in 0..2 {
+            let mut page = header(id, META, 0, 1);
+            [MAGIC, FORMAT, self.page_bytes, 0].into_iter().for_each(|it| page.put_u32_le(it));
+            for number in [self.root, 0, NO_FREE_LIST, self.pages, self.transaction + id] {
+                page.put_u64_le(number);
+            }
+            page.put_u64_le(fnv1a(&page[HEADER_BYTES..]));
+            page.resize(PAGE_BYTES, 0);
+            out.write_all(&page)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the meta page at an offset. `None` if there is no valid one.
+    fn read(file: &mut (impl Read + Seek), offset: u64) -> io::Result<Option<Meta>> {
+        let mut page = Vec::new();
+        file.seek(SeekFrom::Start(offset + HEADER_BYTES as u64))?;
+        file.take(META_BYTES as u64 + 8).read_to_end(&mut page)?;
+        let Some((mut fields, checksum)) = page.split_at_checked(META_BYTES) else {
+            return Ok(None);
+        };
+        let is_intact = checksum == fnv1a(fields).to_le_bytes();
+        let [magic, format, page_bytes, _flags] = [(); 4].map(|()| fields.get_u32_le());
+        let [root, _sequence, _free_list, pages, transaction] =
+            [(); 5].map(|()| fields.get_u64_le());
+        let is_valid = is_intact && (magic, format) == (MAGIC, FORMAT) && page_bytes >= 512;
+        Ok(is_valid.then_some(Meta { page_bytes, root, pages, transaction }))
+    }
+}
+
+/// Reads a database.
+pub struct Reader<R> {
+    file: R,
+    meta: Meta,
+    /// The name and the value of each bucket.
+    buckets: Vec<(Bytes, Bytes)>,
+}
+
+/// Is called with each key and value.
+type Visit<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), BackupError> + 'a;
+
+/// The progress of reading one tree.
+struct Walk<'a, 'b> {
+    visit: &'a mut Visit<'b>,
+    last_key: Option<Bytes>,
+    /// A tree has each page once at most. So this ends the walk of a damaged one with cycles.
+    pages_left: u64,
+}
+
+impl<R: Read + Seek> Reader<R> {
+    pub fn open(mut file: R) -> Result<Reader<R>, BackupError> {
+        let first = Meta::read(&mut file, 0)?;
+        let page_bytes = first.map_or(PAGE_BYTES as u64, |meta| meta.page_bytes.into());
+        let second = Meta::read(&mut file, page_bytes)?;
+        let meta = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
+        let meta = meta.ok_or_else(|| invalid("it does not begin as a database of bbolt"))?;
+        let length = file.seek(SeekFrom::End(0))?;
+        if length < meta.bytes() {
+            return Err(invalid(format!("it has only {length} of {} bytes", meta.bytes())));
+        }
+        let (mut reader, mut buckets) = (Reader { file, meta, buckets: Vec::new() }, Vec::new());
+        reader.walk(meta.root, Bytes::new(), &mut |name, value| {
+            buckets.push((name, value));
+            Ok(())
+        })?;
+        Ok(Reader { buckets, ..reader })
+    }
+
+    pub fn has_bucket(&self, name: &str) -> bool {
+        self.buckets.iter().any(|(found, _)| found == name)
+    }
+
+    /// Visits the rows of a bucket in the order of their keys. A missing bucket has none.
+    pub fn for_each(&mut self, bucket: &str, visit: &mut Visit<'_>) -> Result<(), BackupError> {
+        let Some((_, value)) = self.buckets.iter().find(|(name, _)| name == bucket) else {
+            return Ok(());
+        };
+        let inline = part(value, HEADER_BYTES, value.len());
+        let inline = inline.ok_or_else(|| invalid(format!("{bucket} is no bucket")))?;
+        let root = value.clone().get_u64_le();
+        self.walk(root, inline, visit)
+    }
+
+    /// The value of a key in a small bucket.
+    pub fn get(&mut self, bucket: &str, key: &str) -> Result<Option<Bytes>, BackupError> {
+        let mut found = None;
+        self.for_each(bucket, &mut |other, value| {
+            if other == key {
+                found = Some(value);
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    fn walk(&mut self, root: u64, inline: Bytes, visit: &mut Visit<'_>) -> Result<(), BackupError> {
+        let mut walk = Walk { visit, last_key: None, pages_left: self.meta.pages };
+        let node = if root == 0 { inline } else { self.read_node(root, &mut walk)? };
+        self.walk_node(root, &node, &mut walk, 0)
+    }
+
+    fn walk_node(
+        &mut self,
+        id: u64,
+        node: &Bytes,
+        walk: &mut Walk<'_, '_>,
+        depth: usize,
+    ) -> Result<(), BackupError> {
+        let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| damaged(id))?;
+        let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+        if !matches!(kind, BRANCH | LEAF) || depth > MAX_DEPTH {
+            return Err(damaged(id));
+        }
+        for start in (1..=count).map(|number| number * HEADER_BYTES) {
+            let mut element = part(node, start, start + HEADER_BYTES).ok_or_else(|| damaged(id))?;
+            if kind == BRANCH {
+                let child = element.slice(8..).get_u64_le();
+                let node = self.read_node(child, walk)?;
+                self.walk_node(child, &node, walk, depth + 1)?;
+                continue;
+            }
+            let [_flags, offset, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
+            let key_start = start.saturating_add(offset);
+            let value_start = key_start.saturating_add(key);
+            let key = part(node, key_start, value_start);
+            let key = key.filter(|key| walk.last_key.as_ref() < Some(key));
+            let value = part(node, value_start, value_start.saturating_add(value));
+            let (key, value) = key.zip(value).ok_or_else(|| damaged(id))?;
+            walk.last_key = Some(key.clone());
+            (walk.visit)(key, value)?;
+        }
+        Ok(())
+    }
+
+    fn read_node(&mut self, id: u64, walk: &mut Walk<'_, '_>) -> Result<Bytes, BackupError> {
+        let Meta { page_bytes, pages: all_pages, .. } = self.meta;
+        if id >= all_pages {
+            return Err(damaged(id));
+        }
+        let mut node = vec![0; page_bytes as usize];
+        self.file.seek(SeekFrom::Start(id * u64::from(page_bytes)))?;
+        self.file.read_exact(&mut node)?;
+        let pages = 1 + u64::from((&node[12..]).get_u32_le());
+        if (&node[..]).get_u64_le() != id || pages > walk.pages_left.min(all_pages - id) {
+            return Err(damaged(id));
+        }
+        walk.pages_left -= pages;
+        node.resize(pages as usize * page_bytes as usize, 0);
+        self.file.read_exact(&mut node[page_bytes as usize..])?;
+        Ok(node.into())
+    }
+}
+
+fn part(bytes: &Bytes, start: usize, end: usize) -> Option<Bytes> {
+    bytes.get(start..end).map(|part| bytes.slice_ref(part))
+}
+
+fn damaged(page: u64) -> BackupError {
+    invalid(format!("page {page} is damaged"))
+}
+
+/// Writes all pages of a database but the meta pages, children before their parents.
+pub struct Writer<'a> {
+    out: &'a mut dyn Write,
+    next_page: u64,
+    buckets: Vec<Element>,
+}
+
+/// An element of a node, with its key.
+struct Element(Bytes, Content);
+
+enum Content {
+    Value(Bytes),
+    /// A bucket, by its root page.
+    Bucket(u64),
+    /// A child, by its page.
+    Child(u64),
+}
+
+impl Element {
+    fn bytes(&self) -> usize {
+        let value_bytes = match &self.1 {
+            Content::Value(value) => value.len(),
+            Content::Bucket(_) => HEADER_BYTES,
+            Content::Child(_) => 0,
+        };
+        HEADER_BYTES + self.0.len() + value_bytes
+    }
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(out: &'a mut dyn Write) -> Writer<'a> {
+        Writer { out, next_page: 2, buckets: Vec::new() }
+    }
+
+    /// Writes a bucket. Buckets must come in the order of their names, and rows in that of their
+    /// keys.
+    pub fn bucket(
+        &mut self,
+        name: &'static str,
+        rows: impl IntoIterator<Item = Result<(Bytes, Bytes), BackupError>>,
+    ) -> Result<(), BackupError> {
+        // The elements that are not written yet, for each level of the tree. The leaves are first.
+        let mut levels = vec![Vec::new()];
+        for row in rows {
+            let (key, value) = row?;
+            self.push(&mut levels, 0, Element(key, Content::Value(value)))?;
+        }
+        let mut level = 0;
+        while level + 1 < levels.len() {
+            let rest = std::mem::take(&mut levels[level]);
+            self.write_child(&mut levels, level, &rest)?;
+            level += 1;
+        }
+        let root = self.write_node(&levels[level])?;
+        self.buckets.push(Element(name.into(), Content::Bucket(root)));
+        Ok(())
+    }
+
+    /// Writes the list of buckets, and returns the content of the meta pages.
+    pub fn finish(mut self) -> io::Result<Meta> {
+        let buckets = std::mem::take(&mut self.buckets);
+        let root = self.write_node(&buckets)?;
+        Ok(Meta { page_bytes: PAGE_BYTES as u32, root, pages: self.next_page, transaction: 0 })
+    }
+
+    /// Adds an element to a level, and writes a node when a page is full. Two elements always stay
+    /// for the next node: bbolt panics when it deletes below a branch that has only one child.
+    fn push(
+        &mut self,
+        levels: &mut Vec<Vec<Element>>,
+        level: usize,
+        new: Element,
+    ) -> io::Result<()> {
+        let elements = &mut levels[level];
+        let is_full = elements.len() >= 3 && node_bytes(elements) > PAGE_BYTES;
+        elements.push(new);
+        if is_full {
+            let full: Vec<Element> = elements.drain(..elements.len() - 2).collect();
+            self.write_child(levels, level, &full)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a node, and adds it to the level above.
+    fn write_child(
+        &mut self,
+        levels: &mut Vec<Vec<Element>>,
+        level: usize,
+        elements: &[Element],
+    ) -> io::Result<()> {
+        let page = self.write_node(elements)?;
+        if levels.len() == level + 1 {
+            levels.push(Vec::new());
+        }
+        self.push(levels, level + 1, Element(elements[0].0.clone(), Content::Child(page)))
+    }
+
+    /// Writes a node, and returns its page.
+    fn write_node(&mut self, elements: &[Element]) -> io::Result<u64> {
+        let (id, pages) = (self.next_page, node_bytes(elements).div_ceil(PAGE_BYTES));
+        let is_branch = matches!(elements, [Element(_, Content::Child(_)), ..]);
+        let mut node = header(id, if is_branch { BRANCH } else { LEAF }, elements.len(), pages);
+        let mut data = Vec::new();
+        for (number, Element(key, content)) in elements.iter().enumerate() {
+            let offset = ((elements.len() - number) * HEADER_BYTES + data.len()) as u32;
+            let key_bytes = key.len() as u32;
+            data.put_slice(key);
+            let fields = match content {
+                Content::Child(page) => [offset, key_bytes, *page as u32, (page >> 32) as u32],
+                Content::Value(value) => {
+                    data.put_slice(value);
+                    [0, offset, key_bytes, value.len() as u32]
+                }
+                Content::Bucket(root) => {
+                    data.put_u64_le(*root);
+                    data.put_u64_le(0);
+                    [IS_BUCKET, offset, key_bytes, HEADER_BYTES as u32]
+                }
+            };
+            fields.into_iter().for_each(|field| node.put_u32_le(field));
+        }
+        node.append(&mut data);
+        node.resize(pages * PAGE_BYTES, 0);
+        self.out.write_all(&node)?;
+        self.next_page += pages as u64;
+        Ok(id)
+    }
+}
+
+fn node_bytes(elements: &[Element]) -> usize {
+    HEADER_BYTES + elements.iter().map(Element::bytes).sum::<usize>()
+}
+
+fn header(id: u64, kind: u16, count: usize, pages: usize) -> Vec<u8> {
+    let mut page = Vec::with_capacity(pages * PAGE_BYTES);
+    page.put_u64_le(id);
+    page.put_u16_le(kind);
+    page.put_u16_le(count as u16);
+    page.put_u32_le(pages as u32 - 1);
+    page
+}
+
+/// The checksum of a meta page: FNV-1a with 64 bits.
+fn fnv1a(bytes: &[u8]) -> u64 {
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use super::*;
+
+    fn rows(count: u32, key_bytes: usize, value_bytes: usize) -> Vec<(Bytes, Bytes)> {
+        let row = |number: u32| {
+            let key = [&number.to_be_bytes()[..], &vec![0; key_bytes]].concat();
+            (key.into(), vec![number as u8; value_bytes].into())
+        };
+        (0..count).map(row).collect()
+    }
+
+    fn database(rows: &[(Bytes, Bytes)]) -> Vec<u8> {
+        let (mut file, mut pages) = (Vec::new(), Vec::new());
+        let mut writer = Writer::new(&mut pages);
+        writer.bucket("b", rows.iter().cloned().map(Ok)).unwrap();
+        writer.finish().unwrap().write(&mut file).unwrap();
+        [file, pages].concat()
+    }
+
+    fn read(file: &[u8]) -> Result<Vec<(Bytes, Bytes)>, BackupError> {
+        let mut rows = Vec::new();
+        Reader::open(Cursor::new(file))?.for_each("b", &mut |key, value| {
+            rows.push((key, value));
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    #[test]
+    fn trees_of_each_size_are_read_back_and_no_branch_has_one_child() {
+        for (key_bytes, value_bytes) in [(0, 0), (900, 10), (5000, 9000)] {
+            for count in 0..150 {
+                let rows = rows(count, key_bytes, value_bytes);
+                let file = database(&rows);
+                assert!(read(&file).unwrap() == rows, "{count} keys of {key_bytes} bytes");
+                let mut rest = &file[..];
+                while !rest.is_empty() {
+                    let mut header = &rest[8..];
+                    let (kind, children) = (header.get_u16_le(), header.get_u16_le());
+                    assert!(kind != BRANCH || children >= 2, "{count} keys of {key_bytes} bytes");
+                    rest = &rest[(1 + header.get_u32_le() as usize) * PAGE_BYTES..];
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_branch_that_is_its_own_child_is_refused() {
+        let mut file = database(&rows(10, 0, 1000));
+        let branch = file.chunks(PAGE_BYTES).position(|page| page[8] == BRANCH as u8).unwrap();
+        file[branch * PAGE_BYTES + HEADER_BYTES + 8] = branch as u8;
+        assert!(read(&file).unwrap_err().to_string().ends_with("is damaged"));
+    }
+
+    #[test]
+    fn one_meta_page_is_enough() {
+        let rows = rows(3, 0, 1);
+        let mut file = database(&rows);
+        file[40] ^= 1;
+        assert_eq!(read(&file).unwrap(), rows);
+        file[PAGE_BYTES + 40] ^= 1;
+        assert!(read(&file).is_err());
+    }
+}

@@ -1,0 +1,123 @@
+//! Writes a state of the store as a backup.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use raft_storage::StorageError;
+
+use super::bolt::{Meta, Writer};
+use super::{
+    APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
+    LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
+};
+use crate::codec::backup as codec;
+use crate::mvcc::rows::{Change, ChangeRow, changes, written_version};
+use crate::view::KvView;
+
+type Row = Result<(Bytes, Bytes), BackupError>;
+
+/// A backup of one state, whose size is known.
+///
+/// The first pages of a database say where it ends. So the state is read twice: to measure the
+/// backup, and to write it. That needs no temporary file, and little memory.
+pub struct Export {
+    view: KvView,
+    meta: Meta,
+}
+
+impl Export {
+    /// Measures the backup of a state. `is_cancelled` is called for each page.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails, or it is cancelled.
+    pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Export, BackupError> {
+        let meta = write_buckets(&view, &mut Discard { is_cancelled })?;
+        Ok(Export { view, meta })
+    }
+
+    /// How many bytes [`Export::write`] writes.
+    pub fn size_bytes(&self) -> u64 {
+        self.meta.bytes()
+    }
+
+    /// Writes the database. The same state always gives the same bytes.
+    ///
+    /// # Errors
+    ///
+    /// If the disk or `out` fails.
+    pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
+        self.meta.write(out)?;
+        let meta = write_buckets(&self.view, out)?;
+        assert_eq!(meta, self.meta, "a view does not change");
+        Ok(())
+    }
+}
+
+fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError> {
+    let (auth, status) = (view.auth(), view.auth().status());
+    let named = |name: &str, value: &[u8]| -> Row {
+        Ok((Bytes::copy_from_slice(name.as_bytes()), Bytes::copy_from_slice(value)))
+    };
+    let mut writer = Writer::new(out);
+    writer.bucket("alarm", [])?;
+    let enabled = named(AUTH_ENABLED, &[status.is_enabled.into()]);
+    writer.bucket(AUTH, [enabled, named(AUTH_REVISION, &status.revision.to_be_bytes())])?;
+    writer.bucket(ROLES, auth.roles().map(|(name, role)| named(name, &codec::role(name, role))))?;
+    writer.bucket(USERS, auth.users().map(|(name, user)| named(name, &codec::user(name, user))))?;
+    writer.bucket("cluster", [])?;
+    let changes_from =
+        |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
+    let rows = changes_from(0).filter_map(|change| key_row(view, change).transpose());
+    // A bumped revision has no change. `etcdutl` takes the revision from the last row, and so it
+    // writes a row without a key itself.
+    let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
+    let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
+    writer.bucket(KEYS, rows.chain(is_bumped.then_some(Ok(keyless))))?;
+    writer.bucket(LEASES, view.leases().map(|lease| Ok(codec::lease(&lease?))))?;
+    writer.bucket("members", [])?;
+    writer.bucket("members_removed", [])?;
+
+    let mut meta = vec![named(APPLIED_INDEX, &view.applied().index.0.to_be_bytes())];
+    if view.compact_revision() >= 0 {
+        let compacted = codec::change(Change::first_of(view.compact_revision()), false);
+        meta.push(named(FINISHED_COMPACTION, &compacted));
+        meta.push(named(SCHEDULED_COMPACTION, &compacted));
+    }
+    meta.push(named(VERSION, STORAGE_VERSION.as_bytes()));
+    meta.push(named("term", &view.applied().term.0.to_be_bytes()));
+    writer.bucket(META, meta)?;
+    Ok(writer.finish()?)
+}
+
+/// The row of a change. `None` if the change is compacted, and only waits for its removal. As in
+/// etcd, a compaction keeps the deletions of its own revision, since a watch may start there.
+fn key_row(
+    view: &KvView,
+    change: Result<ChangeRow, StorageError>,
+) -> Result<Option<(Bytes, Bytes)>, BackupError> {
+    let ChangeRow { at, kind, key, .. } = change?;
+    let (version, is_kept) = if kind.is_deletion() {
+        (None, at.main >= view.compact_revision())
+    } else {
+        let (version, end) = written_version(view.view.as_ref(), &key, at)?;
+        (Some(version), end.is_none_or(|end| end > view.compact_revision()))
+    };
+    let row_key = codec::change(at, kind.is_deletion());
+    Ok(is_kept.then(|| (row_key, codec::key_value(&key, version.as_ref()))))
+}
+
+/// Drops what is written, until it is cancelled.
+struct Discard<'a> {
+    is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Write for Discard<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if (self.is_cancelled)() { Err(io::Error::other("cancelled")) } else { Ok(bytes.len()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,244 @@
+//! Fills a new store from a backup.
+
+use std::io::{Read, Seek};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{Index, Membership, Position, SnapshotMeta};
+use raft_storage::{Order, StateMachine, StateStore, StorageError};
+
+use super::bolt::Reader;
+use super::{
+    AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
+    SCHEDULED_COMPACTION, USERS, VERSION, invalid,
+};
+use crate::auth::AuthState;
+use crate::codec::backup as codec;
+use crate::error::Failed;
+use crate::lease;
+use crate::machine::KvStateMachine;
+use crate::meta::{self, Applied};
+use crate::mvcc::overlay::{Overlay, RecentRows};
+use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
+use crate::txn::{Writer, write_change};
+
+/// The versions of etcd that name their layout, and whose layout is known. etcd before 3.6 names
+/// none.
+const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
+
+/// No store reaches such a revision. Further counting would overflow.
+const MAX_REVISION: i64 = 1 << 61;
+
+/// How many bytes are collected before they are written to the store.
+const COMMIT_BYTES: usize = 4 << 20;
+
+/// A store that was filled from a backup.
+pub struct Imported {
+    /// The store. Its applied position is where the log of the new cluster must begin.
+    pub machine: KvStateMachine,
+    /// How many keys named a lease that the backup does not have. They have no lease now; etcd
+    /// keeps such keys for ever too.
+    pub keys_of_missing_leases: u64,
+}
+
+/// Fills an empty store from a database, for a new cluster with this membership. The same database
+/// always gives the same state.
+///
+/// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Clients
+/// that have seen later revisions than the backup's then have to read everything again.
+///
+/// # Errors
+///
+/// [`BackupError`]. The store is incomplete then, and must be deleted.
+pub fn import(
+    database: impl Read + Seek,
+    store: Arc<dyn StateStore>,
+    membership: Membership,
+    revision_bump: u64,
+) -> Result<Imported, BackupError> {
+    let mut file = Reader::open(database)?;
+    check_layout(&mut file)?;
+    let bootstrap = SnapshotMeta::bootstrap(membership);
+    let empty = KvStateMachine::open(Arc::clone(&store), bootstrap.clone())?.reader().view();
+    assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
+    let writer = Writer::new(Overlay::new(store.view(), RecentRows::default()), &empty);
+    let mut import = Import { store: store.as_ref(), writer };
+
+    let compact_revision = read_compact_revision(&mut file)?;
+    let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
+    import.leases(&mut file)?;
+    let keys_of_missing_leases = import.attach_keys_to_leases()?;
+    import.users(&mut file)?;
+
+    let revision = revision.saturating_add_unsigned(revision_bump);
+    if revision > MAX_REVISION {
+        return Err(invalid(format!("the revision would be above {MAX_REVISION}")));
+    }
+    let compact_revision = if revision_bump > 0 { revision } else { compact_revision };
+    // Each lease has used up an index. The position is never 0, so a member that joins later gets
+    // the state by a snapshot.
+    let position = Position::new(1, import.writer.leases.newest.next().0);
+    Applied { revision, compact_revision, ..Applied::new(position) }
+        .write(&mut import.writer.overlay);
+    meta::write_leases(&mut import.writer.overlay, &import.writer.leases);
+    import.commit()?;
+
+    let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
+    // Until the removal of compacted history is finished, the store assumes that it has all
+    // changes since revision 0.
+    while machine.idle()? {}
+    Ok(Imported { machine, keys_of_missing_leases })
+}
+
+fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+    if !file.has_bucket(KEYS) || !file.has_bucket(META) {
+        return Err(invalid("it is a database of another program"));
+    }
+    let version = file.get(META, VERSION)?.unwrap_or_default();
+    let version = String::from_utf8_lossy(&version);
+    if !version.is_empty() && !KNOWN_VERSIONS.iter().any(|known| version.starts_with(known)) {
+        return Err(invalid(format!("the layout of etcd {version:?} is not known")));
+    }
+    Ok(())
+}
+
+/// The revision of the last compaction, finished or not; -1 if there was none.
+fn read_compact_revision(file: &mut Reader<impl Read + Seek>) -> Result<i64, BackupError> {
+    let mut revision = -1;
+    for name in [FINISHED_COMPACTION, SCHEDULED_COMPACTION] {
+        let Some(row) = file.get(META, name)? else { continue };
+        let (at, _) = codec::read_change(&row).ok_or_else(|| bad_row(META, name.as_bytes()))?;
+        revision = revision.max(at.main);
+    }
+    Ok(revision)
+}
+
+/// An import in progress.
+struct Import<'a> {
+    store: &'a dyn StateStore,
+    writer: Writer,
+}
+
+impl Import<'_> {
+    /// Writes all changes of keys. Returns the revision of the last one.
+    fn history(
+        &mut self,
+        file: &mut Reader<impl Read + Seek>,
+        compact_revision: i64,
+    ) -> Result<i64, BackupError> {
+        let mut last = Change::first_of(0);
+        file.for_each(KEYS, &mut |row_key, row| {
+            let change = codec::read_key_row(&row_key, row).filter(|(at, ..)| *at > last);
+            let (at, key, version) = change.ok_or_else(|| bad_row(KEYS, &row_key))?;
+            last = at;
+            // `etcdutl snapshot restore --bump-revision` writes a change without a key.
+            if !key.is_empty() {
+                self.change(at, key, version, compact_revision)?;
+            }
+            Ok(self.commit_if_large()?)
+        })?;
+        Ok(last.main.max(1))
+    }
+
+    /// Writes one change. Without a version it is a deletion.
+    fn change(
+        &mut self,
+        at: Change,
+        key: Bytes,
+        version: Option<Version>,
+        compact_revision: i64,
+    ) -> Result<(), StorageError> {
+        let old = latest(&self.writer.overlay, &key)?;
+        let kind = match (&version, old.as_ref().map(|old| old.written)) {
+            (Some(_), None) => ChangeKind::Created,
+            (Some(_), Some(previous)) => ChangeKind::Updated { previous },
+            (None, Some(previous)) => ChangeKind::Deleted { previous },
+            // The deleted version is compacted, but a watch from this revision gets the deletion.
+            (None, None) if at.main == compact_revision => {
+                ChangeKind::Deleted { previous: Change::first_of(0) }
+            }
+            (None, None) => return Ok(()),
+        };
+        match version {
+            Some(version) => self.writer.overlay.put(LATEST, key.clone(), version.encode()),
+            None => self.writer.overlay.delete(LATEST, key.clone()),
+        }
+        write_change(&mut self.writer.overlay, at, kind, key, old.as_ref());
+        Ok(())
+    }
+
+    fn leases(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+        file.for_each(LEASES, &mut |id, row| {
+            let request = codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?;
+            // The store tells grants apart by the indexes of their entries.
+            let index = self.writer.leases.newest.next();
+            match lease::grant(&mut self.writer, &request, index) {
+                Ok(_) => Ok(self.commit_if_large()?),
+                Err(Failed::Request(_)) => Err(bad_row(LEASES, &id)),
+                Err(Failed::Storage(error)) => Err(error.into()),
+            }
+        })
+    }
+
+    /// This follows the history, because old versions name leases that have ended. Returns how many
+    /// keys named a missing lease.
+    fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
+        self.commit()?;
+        let (view, mut missing) = (self.store.view(), 0);
+        for row in view.scan(LATEST, &[], None, Order::Ascending) {
+            let (key, version) = read_latest(row)?;
+            if version.lease == 0 {
+                continue;
+            }
+            let overlay = &mut self.writer.overlay;
+            if lease::find(overlay, version.lease)?.is_some() {
+                lease::move_key(overlay, &key, None, Some(&version))?;
+            } else {
+                overlay.put(LATEST, key, Version { lease: 0, ..version }.encode());
+                missing += 1;
+            }
+            self.commit_if_large()?;
+        }
+        Ok(missing)
+    }
+
+    fn users(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+        let (enabled, revision) = (file.get(AUTH, AUTH_ENABLED)?, file.get(AUTH, AUTH_REVISION)?);
+        let status = codec::read_auth_status(enabled, revision);
+        let status = status.ok_or_else(|| bad_row(AUTH, AUTH_REVISION.as_bytes()))?;
+        let (overlay, mut auth) = (&mut self.writer.overlay, AuthState::default());
+        file.for_each(ROLES, &mut |name, row| {
+            let (name, permissions) =
+                codec::read_role(&row).ok_or_else(|| bad_row(ROLES, &name))?;
+            auth.set_role(overlay, name, permissions);
+            Ok(())
+        })?;
+        file.for_each(USERS, &mut |name, row| {
+            let user = codec::read_user(&row, status.revision);
+            let (name, user) = user.ok_or_else(|| bad_row(USERS, &name))?;
+            auth.set_user(overlay, name, user);
+            Ok(())
+        })?;
+        if status != auth.status() {
+            auth.set_status(overlay, status);
+        }
+        Ok(())
+    }
+
+    fn commit_if_large(&mut self) -> Result<(), StorageError> {
+        if self.writer.overlay.written() > COMMIT_BYTES { self.commit() } else { Ok(()) }
+    }
+
+    fn commit(&mut self) -> Result<(), StorageError> {
+        let empty = Overlay::new(self.store.view(), RecentRows::default());
+        let (batch, recent) = std::mem::replace(&mut self.writer.overlay, empty).finish();
+        self.store.commit(batch)?;
+        self.writer.overlay = Overlay::new(self.store.view(), recent);
+        Ok(())
+    }
+}
+
+fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
+    let key = key[..key.len().min(64)].escape_ascii();
+    invalid(format!("the row {key} of the bucket {bucket} cannot be read"))
+}

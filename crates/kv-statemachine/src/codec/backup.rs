@@ -1,0 +1,190 @@
+//! The rows of etcd's database; [`backup`](crate::backup) has a table of them. The functions that
+//! read return `None` for an invalid row.
+
+use bytes::{Buf, BufMut, Bytes};
+use prost::Message;
+use proto::{authpb, mvccpb};
+
+use super::auth::{permission_message, read_permission};
+use crate::auth::{Access, AuthStatus, Permission, Role, User};
+use crate::lease::Lease;
+use crate::mvcc::rows::{Change, Version};
+use crate::request::GrantLeaseRequest;
+
+/// No store counts this far. Further counting would overflow.
+const MAX_COUNT: i64 = 1 << 61;
+
+/// The key of a change's row.
+pub fn change(at: Change, is_deletion: bool) -> Bytes {
+    let mut key = Vec::with_capacity(18);
+    key.put_i64(at.main);
+    key.put_u8(b'_');
+    key.put_u64(at.sub.into());
+    key.extend(is_deletion.then_some(b't'));
+    key.into()
+}
+
+/// A change, and whether it is a deletion.
+pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
+    let (main, separator) = (key.try_get_i64().ok()?, key.try_get_u8().ok()?);
+    let sub = u32::try_from(key.try_get_u64().ok()?).ok().filter(|sub| *sub < u32::MAX)?;
+    let is_valid = main >= 0 && separator == b'_' && matches!(key, b"" | b"t");
+    is_valid.then_some((Change { main, sub }, key == b"t"))
+}
+
+/// The value of a change's row. A deletion has no version.
+pub fn key_value(key: &Bytes, version: Option<&Version>) -> Bytes {
+    let version = version.cloned().unwrap_or(Version::MISSING);
+    let message = mvccpb::KeyValue {
+        key: key.clone(),
+        create_revision: version.create,
+        mod_revision: version.written.main,
+        version: version.version,
+        value: version.value,
+        lease: version.lease,
+    };
+    message.encode_to_vec().into()
+}
+
+/// A change, its key, and the version that it wrote.
+pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option<Version>)> {
+    let (at, is_deletion) = read_change(row_key)?;
+    let mvccpb::KeyValue { key, create_revision: create, mod_revision, version, value, lease } =
+        Message::decode(row).ok()?;
+    // A slice would keep its whole page in memory.
+    let key = Bytes::copy_from_slice(&key);
+    if is_deletion || key.is_empty() {
+        return Some((at, key, None));
+    }
+    let is_valid = mod_revision == at.main
+        && (1..=mod_revision).contains(&create)
+        && (1..MAX_COUNT).contains(&version);
+    is_valid.then_some((at, key, Some(Version { create, written: at, version, lease, value })))
+}
+
+/// etcd's `leasepb.Lease`, without the remaining time.
+#[derive(Message)]
+struct LeaseRow {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl: i64,
+}
+
+/// The key and the value of a lease's row.
+pub fn lease(lease: &Lease) -> (Bytes, Bytes) {
+    let row = LeaseRow { id: lease.id, ttl: lease.ttl_seconds };
+    (lease.id.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
+}
+
+pub fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
+    let LeaseRow { id, ttl } = Message::decode(row).ok()?;
+    Some(GrantLeaseRequest { lease: id, ttl_seconds: ttl })
+}
+
+/// The status, from the rows `authEnabled` and `authRevision`.
+pub fn read_auth_status(enabled: Option<Bytes>, revision: Option<Bytes>) -> Option<AuthStatus> {
+    let revision = revision.map_or(Ok(1), |mut row| row.try_get_u64()).ok()?.max(1);
+    let is_enabled = enabled.is_some_and(|row| row[..] == [1]);
+    (revision < MAX_COUNT as u64).then_some(AuthStatus { is_enabled, revision, disabled_at: 0 })
+}
+
+pub fn user(name: &str, user: &User) -> Vec<u8> {
+    let message = authpb::User {
+        name: name.to_owned().into(),
+        password: user.password_hash.clone().unwrap_or_default(),
+        roles: user.roles.iter().cloned().collect(),
+        options: Some(authpb::UserAddOptions { no_password: user.password_hash.is_none() }),
+    };
+    message.encode_to_vec()
+}
+
+/// A user with its name. It is unknown when the password was set, so that counts as the latest
+/// change: tokens from before `auth_revision` are invalid.
+pub fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
+    let authpb::User { name, password, roles, options } = Message::decode(row).ok()?;
+    let user = User {
+        password_hash: (!options.is_some_and(|options| options.no_password)).then_some(password),
+        password_set_at: auth_revision,
+        roles: roles.into_iter().collect(),
+    };
+    Some((String::from_utf8(name.into()).ok()?, user))
+}
+
+pub fn role(name: &str, role: &Role) -> Vec<u8> {
+    let key_permission = role.permissions().iter().map(permission_message).collect();
+    authpb::Role { name: name.to_owned().into(), key_permission }.encode_to_vec()
+}
+
+/// The name and the permissions of a role.
+///
+/// etcd may have stored permissions that permit nothing, such as one with an empty key; they are
+/// left out. It may have stored several for one range; they become one, since revoking removes only
+/// one here.
+pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
+    let authpb::Role { name, key_permission } = Message::decode(row).ok()?;
+    let mut permissions: Vec<Permission> = Vec::new();
+    let known = key_permission.iter().filter_map(|message| read_permission(Some(message)).ok());
+    for new in known.filter(|it| !it.range.key.is_empty() && !it.range.is_empty()) {
+        match permissions.iter_mut().find(|other| other.range == new.range) {
+            Some(other) if other.access != new.access => other.access = Access::ReadWrite,
+            Some(_) => {}
+            None => permissions.push(new),
+        }
+    }
+    Some((String::from_utf8(name.into()).ok()?, permissions))
+}
+
+/// etcd's `walpb.Record`, without the checksum.
+#[derive(Message)]
+struct WalRecord {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(bytes = "vec", tag = "3")]
+    data: Vec<u8>,
+}
+
+/// The kind of a record that has a [`WalEntry`].
+const ENTRY_RECORD: i64 = 2;
+
+/// etcd's `raftpb.Entry`, without type and term.
+#[derive(Message)]
+struct WalEntry {
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    data: Vec<u8>,
+}
+
+/// The index of the entry in a record of etcd's write-ahead log, and whether the entry is empty.
+/// `None` for other records too.
+pub fn read_wal_entry(record: &[u8]) -> Option<(u64, bool)> {
+    let record = WalRecord::decode(record).ok().filter(|record| record.kind == ENTRY_RECORD)?;
+    let entry = WalEntry::decode(&record.data[..]).ok()?;
+    Some((entry.index, entry.data.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::KeyRange;
+
+    #[test]
+    fn permissions_of_etcd_become_one_for_each_range_and_permit_no_more() {
+        let permission = |perm_type, key: &'static str, end: &'static str| authpb::Permission {
+            perm_type,
+            key: key.into(),
+            range_end: end.into(),
+        };
+        let key_permission = vec![
+            permission(0, "a", "b"),
+            permission(1, "a", "b"),
+            permission(7, "c", ""),
+            permission(2, "z", "d"),
+            permission(2, "", "\0"),
+        ];
+        let row = authpb::Role { name: "app".into(), key_permission }.encode_to_vec();
+        let merged = Permission { access: Access::ReadWrite, range: KeyRange::between("a", "b") };
+        assert_eq!(read_role(&row), Some(("app".to_owned(), vec![merged])));
+    }
+}

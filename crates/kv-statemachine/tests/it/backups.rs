@@ -1,0 +1,78 @@
+//! A store that is imported from a backup behaves like the one that the backup was taken of.
+
+use std::io::Cursor;
+
+use kv_statemachine::backup::{Export, import};
+use kv_statemachine::{KvView, Operation};
+
+use crate::support::{Node, Rng, membership, random};
+
+fn export(view: &KvView) -> Vec<u8> {
+    let (export, mut file) = (Export::measure(view.clone(), &|| false).unwrap(), Vec::new());
+    export.write(&mut file).unwrap();
+    assert_eq!(file.len() as u64, export.size_bytes());
+    file
+}
+
+fn restored(file: &[u8], revision_bump: u64) -> Node {
+    let mut node = Node::new();
+    let imported = import(Cursor::new(file), node.store.clone(), membership(), revision_bump);
+    node.machine = imported.expect("the backup is valid").machine;
+    node.restart().expect("it opens")
+}
+
+/// Alarms are not in a backup, and the other commands name indexes of entries.
+fn operation(rng: &mut Rng, revision: i64) -> Operation {
+    match random::operation(rng, revision) {
+        Operation::Alarm(_) | Operation::RenewLease { .. } | Operation::LeaseTime(_) => {
+            Operation::Put(random::put(rng))
+        }
+        Operation::Compact(_) if !rng.one_in(5) => Operation::Put(random::put(rng)),
+        operation => operation,
+    }
+}
+
+#[test]
+fn a_restored_store_answers_as_the_original_and_continues_equally() {
+    for seed in 0..300 {
+        let (mut rng, mut original) = (Rng::new(seed), Node::new());
+        // So the removal of compacted history is often unfinished.
+        original.machine.set_removal_pace(1);
+        let mut copy = restored(&export(&original.view()), 0);
+        for step in 0..200 {
+            let at = format!("seed {seed} step {step}");
+            let operation = operation(&mut rng, original.view().revision());
+            assert_eq!(copy.run(operation.clone()), original.run(operation), "{at}");
+            if rng.one_in(20) {
+                let source = if rng.one_in(2) { &original } else { &copy };
+                copy = restored(&export(&source.view()), 0);
+            }
+            let request = random::range(&mut rng, original.view().revision());
+            let [found, expected] = [&copy, &original].map(|node| {
+                let view = node.view();
+                let leases = view.leases().map(Result::unwrap);
+                let leases = leases.map(|it| (it.id, it.ttl(), view.lease_keys(it.id).unwrap()));
+                let hash = view.hash_kv(request.revision, &|| false).ok();
+                (view.range(&request).ok(), hash, leases.collect::<Vec<_>>())
+            });
+            assert_eq!(found, expected, "{at}: {request:?}");
+        }
+    }
+}
+
+#[test]
+fn a_bumped_store_has_only_the_latest_versions() {
+    let (mut rng, mut original) = (Rng::new(1), Node::new());
+    original.run_all((0..200).map(|_| Operation::Put(random::put(&mut rng))));
+    let (before, copy) = (original.view(), restored(&export(&original.view()), 1000));
+    let bumped = before.revision() + 1000;
+    assert_eq!((copy.view().revision(), copy.view().compact_revision()), (bumped, bumped));
+    assert_eq!(copy.view().key_count(), before.key_count());
+    assert!(copy.rows().iter().all(|(space, ..)| *space != "ended"));
+    assert_eq!(restored(&export(&copy.view()), 0).view().revision(), bumped);
+}
+
+#[test]
+fn measuring_can_be_cancelled() {
+    assert!(Export::measure(Node::new().view(), &|| true).is_err());
+}

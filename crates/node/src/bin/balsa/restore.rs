@@ -1,0 +1,143 @@
+//! `balsa restore`: makes a data folder from a snapshot. The flags are those of `etcdutl snapshot
+//! restore`.
+
+use std::path::PathBuf;
+
+use balsa::{Node, RestoreSource, Restored};
+
+use crate::flags::table::{Flag, Kind, Role, flag, implemented};
+use crate::flags::{FlagError, Founder, Values, founders, parse_args};
+
+/// The flags that a node has too have the same defaults.
+pub const FLAGS: &[Flag] = &[
+    implemented("name", Kind::Text, "default", "the name of this member"),
+    implemented("data-dir", Kind::Text, "", "the folder to fill; NAME.balsa if not set"),
+    implemented("initial-cluster", Kind::Text, "", "all members, as NAME=URL; else only this one"),
+    implemented("initial-cluster-token", Kind::Text, "etcd-cluster", "the same for all members"),
+    implemented(
+        "initial-advertise-peer-urls",
+        Kind::Text,
+        "http://localhost:2380",
+        "where the other members reach this one",
+    ),
+    implemented("from-data-dir", Kind::Text, "", "the data folder of a stopped etcd, for FILE"),
+    implemented("wal-dir", Kind::Text, "", "with --from-data-dir: where that etcd has its log"),
+    implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256"),
+    implemented("bump-revision", Kind::Number, "0", "how much is added to the revision"),
+    implemented("mark-compacted", Kind::Bool, "false", "compact all; goes with --bump-revision"),
+    flag("initial-memory-map-size", Kind::Number, "0", Role::NoEffect),
+];
+
+/// The settings of `balsa restore`.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RestoreSettings {
+    source: RestoreSource,
+    revision_bump: u64,
+    name: String,
+    data_dir: PathBuf,
+    token: String,
+    founders: Vec<Founder>,
+}
+
+impl RestoreSettings {
+    /// Parses the command line after `balsa restore`; `None` if it asks for help.
+    pub fn read(line: impl IntoIterator<Item = String>) -> Result<Option<Self>, FlagError> {
+        let line = parse_args(line, FLAGS, 1)?;
+        if line.help {
+            return Ok(None);
+        }
+        let values = Values::of(FLAGS, line.flags.into_iter().collect());
+        let usage = |text: &str| Err(FlagError::Usage(text.to_owned()));
+        let source = match (&line.words[..], values.text("from-data-dir")) {
+            ([file], "") if values.switch("skip-hash-check")? => {
+                RestoreSource::UncheckedFile(file.into())
+            }
+            ([file], "") => RestoreSource::File(file.into()),
+            ([], folder) if !folder.is_empty() => RestoreSource::EtcdDataDir {
+                data_dir: folder.into(),
+                wal_dir: values.is_given("wal-dir").then(|| values.text("wal-dir").into()),
+            },
+            _ => return usage("name either a snapshot file or --from-data-dir"),
+        };
+        let revision_bump = values.number_up_to("bump-revision", 1 << 60)?;
+        if (revision_bump > 0) != values.switch("mark-compacted")? {
+            return usage("--bump-revision and --mark-compacted need each other");
+        }
+        let name = values.text("name").to_owned();
+        let data_dir = match values.text("data-dir") {
+            "" => format!("{name}.balsa").into(),
+            folder => folder.into(),
+        };
+        let urls = "initial-advertise-peer-urls";
+        let advertised = values.urls(urls)?;
+        let founders = founders(&values, &name, &advertised)?;
+        // With a wrong name, two members would get the same id.
+        let advertised = Founder::new(name.clone(), &advertised).peer_urls;
+        let own = founders.iter().find(|founder| founder.name == name);
+        if values.is_given(urls)
+            && own.is_some_and(|own| !own.peer_urls.iter().all(|url| advertised.contains(url)))
+        {
+            let why = format!("--initial-cluster has other URLs for {name}");
+            return Err(FlagError::invalid(urls, values.text(urls), why));
+        }
+        let token = values.text("initial-cluster-token").to_owned();
+        Ok(Some(RestoreSettings { source, revision_bump, name, data_dir, token, founders }))
+    }
+
+    /// Restores, and prints the result.
+    pub fn run(self) -> Result<(), balsa::RestoreError> {
+        let members = self.founders.len();
+        let mut node =
+            Node::builder().name(&self.name).data_dir(&self.data_dir).cluster_token(self.token);
+        for Founder { name, peer_urls } in self.founders {
+            node = node.founder(name, peer_urls);
+        }
+        let Restored { cluster, member, revision, keys, leases, users, keys_of_missing_leases } =
+            node.restore(&self.source, self.revision_bump)?;
+        if keys_of_missing_leases > 0 {
+            eprintln!("balsa: keys whose lease is missing stay for ever: {keys_of_missing_leases}");
+        }
+        println!(
+            "Restored {} as member {member:x} ({}) of cluster {cluster:x}\n\
+             members: {members}, revision: {revision}, keys: {keys}, leases: {leases}, users: {users}",
+            self.data_dir.display(),
+            self.name
+        );
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<RestoreSettings, String> {
+        let read = RestoreSettings::read(line.split_whitespace().map(str::to_owned));
+        read.map(|settings| settings.expect("not help")).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_file_may_stand_before_or_after_the_flags() {
+        let settings = read("--name a --skip-hash-check db").unwrap();
+        assert_eq!(settings.source, RestoreSource::UncheckedFile("db".into()));
+        assert_eq!(settings.data_dir, PathBuf::from("a.balsa"));
+        assert_eq!(read("db --skip-hash-check --name=a"), Ok(settings));
+    }
+
+    #[test]
+    fn contradictions_are_refused() {
+        for (line, why) in [
+            ("", "name either"),
+            ("db --from-data-dir etcd", "name either"),
+            ("db other", "\"other\" is not a valid flag"),
+            ("db --bump-revision 5", "need each other"),
+            ("db --mark-compacted", "need each other"),
+            (
+                "db --name a --initial-cluster a=http://a:1 --initial-advertise-peer-urls http://b:1",
+                "other URLs for a",
+            ),
+        ] {
+            assert!(read(line).is_err_and(|error| error.contains(why)), "{line}");
+        }
+    }
+}
