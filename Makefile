@@ -74,8 +74,8 @@ deps: ## Install g++, libclang and protoc by apt, or say how (when not root)
 build: deps announce ## Build everything, with RocksDB: the state is on disk then, and may be larger than memory
 	cargo build --release $(SELECTION)
 
-dist: deps ## Build balsa and kvctl for a release, as fast as they get; compiles RocksDB again and links for minutes
-	cargo build --profile dist --package balsa-node --package balsa-cli
+dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
+	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
 test: deps announce ## Run all tests
