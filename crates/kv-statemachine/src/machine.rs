@@ -139,6 +139,7 @@ impl KvStateMachine {
             meta::write_leases(&mut writer.overlay, &writer.leases);
         }
         let (batch, recent) = writer.overlay.finish();
+        self.reader.watch_hub().offer(&batch);
         self.store.commit(batch)?;
         self.recent = recent;
         let Writer { counts, alarms, leases, auth, .. } = writer;

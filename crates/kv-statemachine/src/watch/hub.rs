@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use raft_storage::StorageError;
+use bytes::Bytes;
+use raft_storage::{Mutation, StorageError};
 
 use super::queue::{Queue, lock};
 use super::{
@@ -13,11 +14,15 @@ use super::{
 };
 use crate::error::KvError;
 use crate::limits::MAX_WATCHER_BYTES;
+use crate::mvcc::rows::{LATEST, Version};
 use crate::planted::has_planted_bug;
 use crate::view::{KvReader, KvView};
 
 /// The value of [`WatchHub::read_through`] if there are no up-to-date watchers.
 const NO_WATCHERS: i64 = i64::MAX;
+
+/// How many bytes [`WatchHub::offer`] keeps at most.
+const MAX_OFFERED_BYTES: usize = 4 << 20;
 
 /// Gives new changes to the watchers of one store.
 pub struct WatchHub {
@@ -26,6 +31,8 @@ pub struct WatchHub {
     /// [`UpToDate::through`], or [`NO_WATCHERS`]. It is not in the lock, since the state machine
     /// must not wait for the hub.
     read_through: AtomicI64,
+    /// The rows from [`WatchHub::offer`], and their size in bytes.
+    offered: Mutex<(Vec<Bytes>, usize)>,
     has_ended: AtomicBool,
     /// See [`WatchHub::set_wake`].
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -80,6 +87,7 @@ impl WatchHub {
         WatchHub {
             up_to_date: Mutex::default(),
             read_through: AtomicI64::new(NO_WATCHERS),
+            offered: Mutex::default(),
             has_ended: AtomicBool::new(false),
             wake: OnceLock::new(),
             config: OnceLock::new(),
@@ -125,7 +133,11 @@ impl WatchHub {
             revision_changes: live_revision,
             revision_bytes: MAX_REVISION_BYTES,
         };
-        let read = || Piece::read(view, &up_to_date.watchers, first, &limits);
+        let (rows, _) = std::mem::take(&mut *lock(&self.offered));
+        let versions = rows.iter().map(|row| Version::decode("latest", row));
+        let versions = versions.collect::<Result<Vec<_>, _>>()?;
+        let known = versions.iter().map(|version| (version.written, version)).collect();
+        let read = || Piece::read(view, &up_to_date.watchers, first, &limits, &known);
         let Some(piece) = is_complete.then(read).transpose()?.flatten() else {
             // Each stream finds out by itself which changes its watchers need, and whether these
             // changes still exist.
@@ -159,6 +171,23 @@ impl WatchHub {
             behind: read(&self.counts.behind),
             events: read(&self.counts.events),
             queued_bytes: read(&self.counts.queued_bytes),
+        }
+    }
+
+    /// Keeps the new versions of a commit for the next [`WatchHub::distribute`], if there is room.
+    /// That saves a lookup for each event; what is missing is read from the store.
+    pub(crate) fn offer(&self, batch: &[Mutation]) {
+        if self.read_through() == NO_WATCHERS {
+            return;
+        }
+        let (rows, bytes) = &mut *lock(&self.offered);
+        for mutation in batch {
+            if let Mutation::Put(LATEST, _, row) = mutation
+                && *bytes + row.len() <= MAX_OFFERED_BYTES
+            {
+                *bytes += size_of::<Bytes>() + row.len();
+                rows.push(row.clone());
+            }
         }
     }
 

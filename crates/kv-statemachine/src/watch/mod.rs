@@ -365,12 +365,14 @@ struct PieceLimits {
 
 impl Piece {
     /// Reads the events from revision `first` on, which must not be compacted, up to the latest
-    /// revision or a limit. `None` if a single revision exceeds a limit.
+    /// revision or a limit. `None` if a single revision exceeds a limit. `known` has versions that
+    /// need not be read, by the changes that wrote them.
     fn read(
         view: &KvView,
         watchers: &WatcherIndex,
         first: i64,
         limits: &PieceLimits,
+        known: &BTreeMap<Change, &Version>,
     ) -> Result<Option<Piece>, StorageError> {
         let mut piece = Piece { through: view.revision(), events: BTreeMap::new() };
         let (mut examined, mut bytes, mut revision) = (0, 0, first);
@@ -395,7 +397,8 @@ impl Piece {
                 continue;
             }
             let with_previous = interested.iter().any(|watcher| watcher.request.prev_kv);
-            let event = read_event(view.view.as_ref(), &change, with_previous)?;
+            let written = known.get(&change.at).copied();
+            let event = read_event(view.view.as_ref(), &change, written, with_previous)?;
             bytes += event.bytes();
             for watcher in interested {
                 bytes += size_of::<Event>();
@@ -412,6 +415,7 @@ impl Piece {
 fn read_event(
     view: &dyn StateView,
     change: &ChangeRow,
+    written: Option<&Version>,
     with_previous: bool,
 ) -> Result<Event, StorageError> {
     let ChangeRow { at, kind, key, .. } = change;
@@ -425,6 +429,9 @@ fn read_event(
         let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
         return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
-    let kv = written_version(view, key, *at)?.0.to_kv(key);
+    let kv = match written {
+        Some(version) => version.to_kv(key),
+        None => written_version(view, key, *at)?.0.to_kv(key),
+    };
     Ok(Event { kind: EventKind::Put, kv, prev_kv })
 }

@@ -312,7 +312,7 @@ impl HistoryReader {
                 revision_bytes: if behind.len() == 1 { usize::MAX } else { MAX_REVISION_BYTES },
             };
             let watchers = behind.iter().cloned().collect();
-            if let Some(piece) = Piece::read(view, &watchers, first, &limits)? {
+            if let Some(piece) = Piece::read(view, &watchers, first, &limits, &BTreeMap::new())? {
                 return Ok(piece);
             }
             behind.truncate((behind.len() / 8).max(1));
