@@ -1,0 +1,60 @@
+# Three members, Prometheus and Grafana on one machine. See docs/deploy.md.
+# Nothing here has TLS or passwords, so the ports are published on 127.0.0.1 only.
+name: balsa
+
+x-member: &member
+  image: ghcr.io/balsa-kv/balsa:0.1.1
+  restart: unless-stopped
+  # A member needs up to ten seconds to stop.
+  stop_grace_period: 15s
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
+  environment:
+    ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
+    # These two count only for a member whose volume is empty.
+    ETCD_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+    ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}
+    ETCD_AUTO_COMPACTION_RETENTION: 1h
+    ETCD_METRICS: extensive
+
+services:
+  n1:
+    <<: *member
+    command: --name n1 --initial-advertise-peer-urls http://n1:2380 --advertise-client-urls http://n1:2379
+    ports: [127.0.0.1:2379:2379]
+    volumes: [n1:/var/lib/balsa]
+  n2:
+    <<: *member
+    command: --name n2 --initial-advertise-peer-urls http://n2:2380 --advertise-client-urls http://n2:2379
+    ports: [127.0.0.1:2389:2379]
+    volumes: [n2:/var/lib/balsa]
+  n3:
+    <<: *member
+    command: --name n3 --initial-advertise-peer-urls http://n3:2380 --advertise-client-urls http://n3:2379
+    ports: [127.0.0.1:2399:2379]
+    volumes: [n3:/var/lib/balsa]
+
+  prometheus:
+    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
+    restart: unless-stopped
+    ports: [127.0.0.1:9090:9090]
+    volumes:
+      - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
+      - ./monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+
+  grafana:
+    image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
+    restart: unless-stopped
+    ports: [127.0.0.1:3000:3000]
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboard.json
+    volumes:
+      - ./monitoring/dashboard.json:/etc/grafana/dashboard.json:ro
+      - ./monitoring/datasource.yaml:/etc/grafana/provisioning/datasources/prometheus.yaml:ro
+
+volumes:
+  n1:
+  n2:
+  n3:

@@ -1,0 +1,137 @@
+# For `promtool test rules`. Each alert has a case in which it fires, and a similar one in which it
+# must not. The series have one value a minute.
+rule_files: [alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="balsa", instance="bad"}', values: 0x40}
+      - {series: 'up{job="balsa", instance="good"}', values: 1x17 0 0 1x20}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMemberDown", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_peer_dials_failed_total{job="balsa", instance="bad", To="a1"}', values: 0+60x40}
+      - {series: 'balsa_peer_dials_failed_total{job="balsa", instance="good", To="a1"}', values: 0x17 60x22}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMemberUnreachable", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad", To="a1"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="balsa", instance="n1"}', values: 1x40}
+      - {series: 'up{job="balsa", instance="n2"}', values: 0x40}
+      - {series: 'up{job="balsa", instance="n3"}', values: 0x40}
+      - {series: 'up{job="balsa-good", instance="n1"}', values: 1x40}
+      - {series: 'up{job="balsa-good", instance="n2"}', values: 1x40}
+      - {series: 'up{job="balsa-good", instance="n3"}', values: 0x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaNoMajority", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="balsa", instance="bad"}', values: 0x40}
+      - {series: 'etcd_server_has_leader{job="balsa", instance="good"}', values: 1x19 0 1x19}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaNoLeader", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="balsa", instance="bad"}', values: 0+1x40}
+      - {series: 'etcd_server_leader_changes_seen_total{job="balsa", instance="good"}', values: 1x10 2 3 4x27}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaLeaderChangesOften", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_server_alarms{job="balsa", instance="n1", server_id="a1", alarm_type="NOSPACE"}', values: 1x40}
+      - {series: 'etcd_debugging_server_alarms{job="balsa", instance="n2", server_id="a1", alarm_type="NOSPACE"}', values: 1x40}
+      - {series: 'etcd_debugging_server_alarms{job="balsa", instance="n1", server_id="b2", alarm_type="NOSPACE"}', values: 1 0x39}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaAlarm", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", server_id="a1", alarm_type="NOSPACE"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="balsa", instance="bad"}', values: 75x40}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="balsa", instance="good"}', values: 50x40}
+      - {series: 'etcd_server_quota_backend_bytes{job="balsa", instance="bad"}', values: 100x40}
+      - {series: 'etcd_server_quota_backend_bytes{job="balsa", instance="good"}', values: 100x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaSpaceLow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="bad", le="0.128"}', values: 0+90x40}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="good", le="0.128"}', values: 0+100x40}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="bad", le="0.512"}', values: 0+100x40}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="good", le="0.512"}', values: 0+100x40}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="bad", le="+Inf"}', values: 0+100x40}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="good", le="+Inf"}', values: 0+100x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaDiskSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_disk_failures_total{job="balsa", instance="bad"}', values: 0x15 1x24}
+      - {series: 'balsa_disk_failures_total{job="balsa", instance="good"}', values: 1x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaDiskFails", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_committed_total{job="balsa", instance="bad"}', values: 0+1000x40}
+      - {series: 'etcd_server_proposals_committed_total{job="balsa", instance="good"}', values: 100+1000x40}
+      - {series: 'etcd_server_proposals_applied_total{job="balsa", instance="bad"}', values: 0x40}
+      - {series: 'etcd_server_proposals_applied_total{job="balsa", instance="good"}', values: 0+1000x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaApplyLags", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_proposals_failed_total{job="balsa", instance="bad"}', values: 0+5x40}
+      - {series: 'etcd_server_proposals_failed_total{job="balsa", instance="good"}', values: 0x18 50x21}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaWritesFail", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_requests_refused_total{job="balsa", instance="bad"}', values: 0+5x40}
+      - {series: 'balsa_requests_refused_total{job="balsa", instance="good"}', values: 0x18 50x21}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaOverloaded", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_peer_messages_damaged_total{job="balsa", instance="bad"}', values: 0x15 1x24}
+      - {series: 'balsa_peer_messages_damaged_total{job="balsa", instance="good"}', values: 1x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMessagesDamaged", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_tls_certificate_expiry_seconds{job="balsa", instance="bad", port="peer"}', values: 864000x40}
+      - {series: 'balsa_tls_certificate_expiry_seconds{job="balsa", instance="good", port="peer"}', values: 8640000x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaCertificateExpires", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad", port="peer"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_tls_files_invalid{job="balsa", instance="bad", port="peer"}', values: 1x40}
+      - {series: 'balsa_tls_files_invalid{job="balsa", instance="good", port="peer"}', values: 0x19 1 0x19}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaTlsFilesInvalid", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad", port="peer"}', value: 1}]

@@ -1,0 +1,106 @@
+# Alerts for Prometheus. They need one job for each cluster, with "balsa" in its name.
+groups:
+  - name: balsa
+    rules:
+      - alert: BalsaMemberDown
+        expr: up{job=~".*balsa.*"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#replace-a-node
+      - alert: BalsaMemberUnreachable
+        expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach the member {{ $labels.To }}."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#networks
+      - alert: BalsaNoMajority
+        expr: sum by (job) (up{job=~".*balsa.*"}) <= count by (job) (up{job=~".*balsa.*"}) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No majority of {{ $labels.job }} answers."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-lost-quorum
+      - alert: BalsaNoLeader
+        expr: etcd_server_has_leader{job=~".*balsa.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-lost-quorum
+      - alert: BalsaLeaderChangesOften
+        expr: increase(etcd_server_leader_changes_seen_total{job=~".*balsa.*"}[15m]) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than five leaders in 15 minutes."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-leader-that-steps-down
+      - alert: BalsaAlarm
+        expr: max by (job, server_id, alarm_type) (etcd_debugging_server_alarms{job=~".*balsa.*"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. Puts are refused."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#what-each-error-about-members-means
+      - alert: BalsaSpaceLow
+        expr: etcd_mvcc_db_total_size_in_bytes{job=~".*balsa.*"} / etcd_server_quota_backend_bytes > 0.7
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of {{ $labels.instance }} takes more than 70 % of its quota or disk."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-fills-up
+      - alert: BalsaDiskSlow
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 1 % of the writes to the log of {{ $labels.instance }} take over 250 ms."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-hangs
+      - alert: BalsaDiskFails
+        expr: increase(balsa_disk_failures_total{job=~".*balsa.*"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has refused an operation."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-is-damaged
+      - alert: BalsaApplyLags
+        expr: etcd_server_proposals_committed_total{job=~".*balsa.*"} - etcd_server_proposals_applied_total > 5000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not applied more than 5,000 committed entries."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-hangs
+      - alert: BalsaWritesFail
+        expr: rate(etcd_server_proposals_failed_total{job=~".*balsa.*"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes at {{ $labels.instance }} time out."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#what-each-error-means-to-a-client-and-what-to-do
+      - alert: BalsaOverloaded
+        expr: rate(balsa_requests_refused_total{job=~".*balsa.*"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests because there are too many."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#overload
+      - alert: BalsaMessagesDamaged
+        expr: increase(balsa_peer_messages_damaged_total{job=~".*balsa.*"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has received damaged messages."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#networks
+      - alert: BalsaCertificateExpires
+        expr: balsa_tls_certificate_expiry_seconds{job=~".*balsa.*"} - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires within 14 days."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#renew-or-revoke-a-certificate
+      - alert: BalsaTlsFilesInvalid
+        expr: balsa_tls_files_invalid{job=~".*balsa.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.port }} TLS files of {{ $labels.instance }} are invalid. It cannot be restarted with them."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#renew-or-revoke-a-certificate

@@ -1,0 +1,11 @@
+global:
+  scrape_interval: 5s
+  evaluation_interval: 5s
+
+rule_files: [alerts.yaml]
+
+scrape_configs:
+  # The alerts need one job for each cluster, with "balsa" in its name.
+  - job_name: balsa
+    static_configs:
+      - targets: ["n1:2379", "n2:2379", "n3:2379"]
