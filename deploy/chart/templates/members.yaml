@@ -1,0 +1,176 @@
+{{- $name := .Release.Name }}
+{{- $scheme := include "balsa.scheme" . }}
+{{- $domain := include "balsa.domain" . }}
+{{- $url := printf "%s://$(POD).%s" $scheme $domain }}
+{{- $members := int .Values.members }}
+{{- $cluster := list }}
+{{- range until $members }}
+{{- $cluster = append $cluster (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}
+{{- end }}
+
+{{- with lookup "v1" "ConfigMap" .Release.Namespace $name }}
+{{- $before := splitList "," .data.ETCD_INITIAL_CLUSTER }}
+{{- if or (gt $members (add1 (len $before))) (lt $members (sub (len $before) 1)) }}
+{{- fail (printf "the cluster has %d members: add or remove one at a time, as docs/deploy.md says" (len $before)) }}
+{{- end }}
+{{- if ne (first $before) (first $cluster) }}
+{{- fail "the members know each other by their URLs: to switch TLS or change clusterDomain, restore a backup into a new installation" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.restore (not .Values.backup.claim) }}
+{{- fail "restore needs backup.claim" }}
+{{- end }}
+# These settings count only for a member whose volume is empty. They are not in the StatefulSet,
+# so that a change restarts no member.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  labels: {{- include "balsa.labels" . | nindent 4 }}
+data:
+  ETCD_INITIAL_CLUSTER: {{ join "," $cluster }}
+  ETCD_INITIAL_CLUSTER_STATE: {{ .Values.clusterState }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "balsa.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "balsa.labels" . | nindent 4 }}
+spec:
+  replicas: {{ $members }}
+  serviceName: {{ $name }}-members
+  # No member is ready before a majority runs. Updates still restart one member at a time.
+  podManagementPolicy: Parallel
+  # A new pod has a new address. The others need time to find it before the next one stops.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "balsa.memberLabels" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "balsa.pod" . | nindent 6 }}
+      priorityClassName: {{ quote .Values.priorityClassName }}
+      affinity: {{ toJson .Values.affinity }}
+      # Members share a node only if there are too few nodes.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {{- include "balsa.memberLabels" . | nindent 14 }}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "balsa.memberLabels" . | nindent 14 }}
+      {{- if .Values.restore }}
+      initContainers:
+        - name: restore
+          {{- include "balsa.container" . | nindent 10 }}
+          args:
+            - restore
+            - /backups/{{ .Values.restore }}
+            - --data-dir=/var/lib/balsa/data
+            - --name=$(POD)
+            - --initial-advertise-peer-urls={{ $url }}:2380
+            - --initial-cluster={{ join "," $cluster }}
+            # Clients may have seen later revisions. This makes them read everything again.
+            - --bump-revision=1000000000
+            - --mark-compacted
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/balsa}
+            - {name: backups, mountPath: /backups, readOnly: true}
+      {{- end }}
+      containers:
+        - name: balsa
+          {{- include "balsa.container" . | nindent 10 }}
+          args:
+            - --data-dir=/var/lib/balsa/data
+            - --name=$(POD)
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --advertise-client-urls={{ $url }}:2379
+            - --initial-advertise-peer-urls={{ $url }}:2380
+            {{- if .Values.tls.secret }}
+            - --trusted-ca-file=/tls/ca.crt
+            - --cert-file=/tls/tls.crt
+            - --key-file=/tls/tls.key
+            - --client-cert-auth
+            - --peer-trusted-ca-file=/tls/ca.crt
+            - --peer-cert-file=/tls/tls.crt
+            - --peer-key-file=/tls/tls.key
+            - --peer-cert-allowed-cn={{ .Values.tls.commonName }}
+            # A certificate cannot have the addresses of pods, because they change.
+            - --peer-skip-client-san-verification
+            {{- end }}
+            {{- range $flag, $value := .Values.flags }}
+            - {{ printf "--%s=%v" $flag $value | quote }}
+            {{- end }}
+          envFrom:
+            - configMapRef: {name: {{ $name }}}
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            # For `kubectl exec POD -- kvctl`.
+            - {name: KVCTL_ENDPOINTS, value: "{{ $url }}:2379"}
+            {{- if .Values.tls.secret }}
+            {{- include "balsa.kvctlTls" . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # /livez does not need a majority, so a lost quorum restarts no member.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 3
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/balsa}
+            {{- if .Values.tls.secret }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+      {{- if or .Values.tls.secret .Values.restore }}
+      volumes:
+        {{- with .Values.tls.secret }}
+        - {name: tls, secret: {secretName: {{ . }}, defaultMode: 0440}}
+        {{- end }}
+        {{- if .Values.restore }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ .Values.backup.claim }}, readOnly: true}}
+        {{- end }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}
