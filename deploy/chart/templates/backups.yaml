@@ -1,6 +1,7 @@
 {{- $secret := .Values.backup.secret | default .Values.tls.secret }}
 {{- range $name, $schedule := .Values.backup.schedules }}
-{{- if and $schedule $.Values.backup.claim }}
+{{- /* During a restore, a backup could replace the file after some members have read it. */}}
+{{- if and $schedule $.Values.backup.claim (not $.Values.restore) }}
 ---
 apiVersion: batch/v1
 kind: CronJob

@@ -51,8 +51,9 @@ spec:
   serviceName: {{ $name }}-members
   # No member is ready before a majority runs. Updates still restart one member at a time.
   podManagementPolicy: Parallel
-  # A new pod has a new address. The others need time to find it before the next one stops.
-  minReadySeconds: 10
+  # A new pod has a new address. The others must find it before the next one stops, and the
+  # cluster's DNS keeps the old one for up to 30 seconds.
+  minReadySeconds: 30
   selector:
     matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
   template:
