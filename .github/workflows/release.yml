@@ -1,0 +1,85 @@
+# Publishes the programs, the packages, the image, the chart and the crates for a tag such as v0.2.0.
+# It needs the secret CARGO_REGISTRY_TOKEN.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+"]
+
+permissions:
+  contents: read
+
+env:
+  IMAGE: ghcr.io/balsa-kv/balsa
+
+jobs:
+  build:
+    strategy:
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    steps:
+      - uses: actions/checkout@v5
+      - name: Compare the tag with the versions in the files
+        run: |
+          test "$GITHUB_REF_NAME" = "v$(deploy/package version)"
+          deploy/test versions
+      # On Debian 12, so that the programs run with its C library and with all later ones.
+      - name: Build the programs and the packages
+        run: |
+          mkdir -p target/dist
+          docker run --rm --volume "$PWD:/balsa" --workdir /balsa rust:1-bookworm sh -ec \
+              'make dist; deploy/package deb target/dist; deploy/package tar target/dist'
+      - name: Build the image, and write a key to three members
+        run: |
+          deploy/package image target/dist
+          docker compose --file deploy/compose.yaml up --wait --wait-timeout 120 n1 n2 n3
+          docker compose --file deploy/compose.yaml exec -T n1 kvctl put colour green
+          docker save --output image.tar "$IMAGE:${GITHUB_REF_NAME#v}"
+      - uses: actions/upload-artifact@v4
+        with: {name: "files-${{ matrix.architecture }}", path: target/dist/balsa_*}
+      - uses: actions/upload-artifact@v4
+        with: {name: "image-${{ matrix.architecture }}", path: image.tar}
+
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with: {path: artifacts}
+      - name: Publish one image for both architectures, and the chart
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          for architecture in amd64 arm64; do
+              docker load --input "artifacts/image-$architecture/image.tar"
+              docker tag "$IMAGE:$version" "$IMAGE:$version-$architecture"
+              docker push "$IMAGE:$version-$architecture"
+          done
+          docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version"-{amd64,arm64}
+          helm package deploy/chart
+          helm push "balsa-$version.tgz" oci://ghcr.io/balsa-kv/charts
+      - name: Publish the programs and the packages
+        run: |
+          mkdir files && mv artifacts/files-*/* files && cd files
+          sha256sum balsa_* >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See CHANGELOG.md." ./*
+
+  # Last, because a crate cannot be taken back.
+  crates:
+    needs: publish
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo scripts/deps
+      - run: cargo publish --workspace --locked
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
