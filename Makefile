@@ -43,11 +43,14 @@ SECURITY ?= plain tls mtls auth
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
+# What `make deploy-test` runs: these parts, or all.
+PARTS ?=
+
 # What `make fuzz` runs, and for how many seconds each.
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run small deps build dist test proofs compat check sim instructions fuzz bench fmt doc clean
+.PHONY: help run small deps build dist test proofs compat deploy-test check sim instructions fuzz bench fmt doc clean
 .PHONY: announce fmt-check clippy doc-check rules deny equal-histories
 
 help: ## List the commands
@@ -91,6 +94,9 @@ compat: $(if $(filter balsa,$(TARGET)),build) ## Run people's clients and progra
 	compat/run --build "$(TARGET_DIR)/compat" --etcdctl "$(TARGET_DIR)/etcd/etcdctl" \
 		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
 		$(addprefix --security=,$(SECURITY)) $(SUITES)
+
+deploy-test: build ## Follow docs/deploy.md with Docker, systemd and Kubernetes, as root; PARTS=compose runs one part
+	deploy/test "$(TARGET_DIR)/release" $(PARTS)
 
 check: fmt-check clippy doc-check rules deny ## Everything that must hold before a commit: format, clippy, docs, rules
 
