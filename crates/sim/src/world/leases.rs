@@ -223,7 +223,8 @@ mod tests {
             while self.now < until {
                 let (at, event) = self.queue.pop().expect("the cluster runs");
                 self.now = at;
-                if !matches!(event, WorldEvent::LeaseRequest | WorldEvent::WatchStep { .. }) {
+                use WorldEvent::{LeaseRequest, UserRequests, WatchStep};
+                if !matches!(event, LeaseRequest | UserRequests | WatchStep { .. }) {
                     self.handle(event).expect("nothing fails");
                 }
             }
