@@ -55,7 +55,7 @@ pub struct Globals {
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub dial_timeout: Option<Duration>,
 
-    /// Time between pings on an open connection (default: 2s).
+    /// Time between pings on an open connection (default: 2s; less than 10s counts as 10s).
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub keepalive_time: Option<Duration>,
 

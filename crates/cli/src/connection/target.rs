@@ -19,6 +19,10 @@ use tower_service::Service;
 use crate::failure::{Exit, Failure, innermost};
 use crate::settings::{Settings, TlsFlags};
 
+/// Servers close a silent connection that is pinged more often than every five seconds. etcdctl's
+/// default is two, but Go's gRPC raises it to this.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The default ports of an endpoint.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
@@ -65,7 +69,7 @@ impl Target {
         let target = |endpoint: Endpoint, address| Target {
             name: name.to_owned(),
             endpoint: endpoint
-                .http2_keep_alive_interval(settings.keepalive_time)
+                .http2_keep_alive_interval(settings.keepalive_time.max(MIN_PING_INTERVAL))
                 .keep_alive_timeout(settings.keepalive_timeout),
             address,
             tls,
