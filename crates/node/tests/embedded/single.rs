@@ -237,3 +237,28 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
     node.stop().await;
     Ok(())
 }
+
+#[tokio::test]
+async fn a_backup_is_restored_with_the_state_in_memory() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let builder = |name| Node::builder().data_dir(folder.path().join(name)).state_in_memory();
+    let node = builder("old").start().await.expect("it starts");
+    node.client().put("colour", "green").await.expect("it is written");
+    let expected = node.client().get("colour").await;
+    let (mut backup, mut bytes) = (node.client().backup().await.expect("it begins"), Vec::new());
+    while let Some(chunk) = backup.next().await.expect("it is complete") {
+        bytes.extend(chunk);
+    }
+    node.stop().await;
+    let file = folder.path().join("backup.db");
+    std::fs::write(&file, bytes).expect("a file");
+
+    let restored = builder("new").restore(&balsa::RestoreSource::File(file), 0);
+    assert_eq!(restored.expect("it is restored").keys, 1);
+    // Only the first start finds the mark of the restore.
+    for _ in 0..2 {
+        let node = builder("new").start().await.expect("it starts");
+        assert_eq!(node.client().get("colour").await, expected);
+        node.stop().await;
+    }
+}
