@@ -73,8 +73,8 @@ impl Client {
     /// Begins a backup of the keys with their history, the leases, the users and the roles. It
     /// returns when the backup is measured, which reads all data once. Reads and writes continue.
     ///
-    /// The backup has all writes that were acknowledged before the call. If the cluster has lost
-    /// its majority, it has what this member has applied.
+    /// The backup has all writes that were acknowledged before the call. But if this member reaches
+    /// no leader, it has only what this member has applied, and there is no error.
     ///
     /// # Errors
     ///
