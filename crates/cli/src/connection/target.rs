@@ -19,8 +19,8 @@ use tower_service::Service;
 use crate::failure::{Exit, Failure, innermost};
 use crate::settings::{Settings, TlsFlags};
 
-/// Servers close a silent connection that is pinged more often than every five seconds. etcdctl's
-/// default is two, but Go's gRPC raises it to this.
+/// Servers close a silent connection that is pinged more often than every five seconds. etcdctl
+/// has this minimum too: Go's gRPC raises its default of two seconds to ten.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default ports of an endpoint.

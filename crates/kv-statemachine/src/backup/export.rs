@@ -69,8 +69,8 @@ fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError
     let changes_from =
         |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
     let rows = changes_from(0).filter_map(|change| key_row(view, change).transpose());
-    // A bumped revision has no change. `etcdutl` takes the revision from the last row, and so it
-    // writes a row without a key itself.
+    // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
+    // adds a row without a key, as `etcdutl` does for a bump.
     let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
     let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
     writer.bucket(KEYS, rows.chain(is_bumped.then_some(Ok(keyless))))?;
@@ -91,7 +91,7 @@ fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError
 }
 
 /// The row of a change. `None` if the change is compacted, and only waits for its removal. As in
-/// etcd, a compaction keeps the deletions of its own revision, since a watch may start there.
+/// etcd, a compaction keeps the deletions at the compact revision, since a watch may start there.
 fn key_row(
     view: &KvView,
     change: Result<ChangeRow, StorageError>,

@@ -371,7 +371,7 @@ fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartErro
     })
 }
 
-/// The ids and the members of the cluster that the settings found.
+/// The ids and the members of a new cluster with these settings.
 pub fn founding_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
     let bootstrap = member::bootstrap(&settings.founders, &settings.token);
     let ids = bootstrap.membership.members.keys().copied();

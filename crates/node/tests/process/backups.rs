@@ -105,7 +105,7 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
     assert_eq!(keys.count(), record.acknowledged());
 
-    // A folder that was restored for a single member must not run as a cluster of its own.
+    // A folder that was restored for a single member must not start with a list of three.
     stop(&mut cluster);
     succeed(&folder, "balsa restore db --name n1 --data-dir alone1");
     use_folders(&mut cluster, &balsa(), "alone");
