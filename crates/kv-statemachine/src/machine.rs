@@ -165,6 +165,8 @@ impl KvStateMachine {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Reply, StorageError> {
+        // Also for a command that is refused: an older release could not read it in the log.
+        meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, applied, caller, operation, reads) {
             Ok(response) => Ok(response),
             Err(Failed::Request(error)) => Err(error),

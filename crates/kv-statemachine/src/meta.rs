@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `format` | u32: 3, or 4 after the first change of users or roles |
+//! | `format` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
 //! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
@@ -25,10 +25,12 @@ use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
 use crate::request::MemberAttributes;
 
-/// The version of the layout of all spaces.
-const FORMAT: u32 = 3;
-/// The same with users and roles. A version without them refuses it; it would let everybody in.
-const FORMAT_WITH_AUTH: u32 = 4;
+/// The format version of a new store, and the oldest one that this release reads.
+pub(crate) const FIRST_FORMAT: u32 = 3;
+/// The format version with users and roles. A release without them would let everybody in.
+pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
+/// The newest format version of a state that this release reads.
+const LAST_FORMAT: u32 = FORMAT_WITH_AUTH;
 
 const FORMAT_KEY: &[u8] = b"format";
 const APPLIED_KEY: &[u8] = b"applied";
@@ -127,27 +129,37 @@ impl RemovalProgress {
 
 /// Writes the rows of a new store.
 pub(crate) fn initialize(overlay: &mut Overlay, bootstrap: &SnapshotMeta) {
-    let format = Bytes::copy_from_slice(&FORMAT.to_be_bytes());
+    let format = Bytes::copy_from_slice(&FIRST_FORMAT.to_be_bytes());
     overlay.put(META, Bytes::from_static(FORMAT_KEY), format);
     write_membership(overlay, &bootstrap.membership);
     Applied::new(bootstrap.position).write(overlay);
 }
 
-/// Marks the store as one with users or roles.
-pub(crate) fn write_format_with_auth(overlay: &mut Overlay) {
-    let format = Bytes::copy_from_slice(&FORMAT_WITH_AUTH.to_be_bytes());
-    overlay.put(META, Bytes::from_static(FORMAT_KEY), format);
+/// The format version of the store.
+pub(crate) fn format(view: &dyn StateView) -> Result<u32, StorageError> {
+    let row = view.get(META, FORMAT_KEY)?.ok_or_else(|| corrupt("meta", FORMAT_KEY))?;
+    row.as_ref().try_get_u32().map_err(|_| corrupt("meta", FORMAT_KEY))
 }
 
-/// Checks that the store was written in a format that this version reads.
+/// Raises the format version of the store, unless it is this one or newer. Older releases refuse
+/// the store from then on.
+pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), StorageError> {
+    if version > FIRST_FORMAT && version > format(overlay)? {
+        let row = Bytes::copy_from_slice(&version.to_be_bytes());
+        overlay.put(META, Bytes::from_static(FORMAT_KEY), row);
+    }
+    Ok(())
+}
+
+/// Checks that the store was written in a format that this release reads.
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
-    let found = view.get(META, FORMAT_KEY)?.ok_or_else(|| corrupt("meta", FORMAT_KEY))?;
-    let found = found.as_ref().try_get_u32().map_err(|_| corrupt("meta", FORMAT_KEY))?;
-    if found != FORMAT && found != FORMAT_WITH_AUTH {
+    let found = format(view)?;
+    if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
         return Err(StorageError::Refused {
             folder: "the key-value state".to_owned(),
             why: format!(
-                "it has format {found}, this version reads format {FORMAT} or {FORMAT_WITH_AUTH}: run the version that wrote it"
+                "it has format {found}, this version reads formats {FIRST_FORMAT} to \
+                 {LAST_FORMAT}: run the version that wrote it"
             ),
         });
     }

@@ -7,6 +7,7 @@ use raft_core::{Index, NodeId, Term};
 
 use crate::alarm::AlarmRequest;
 use crate::auth::AuthChange;
+use crate::meta::{FIRST_FORMAT, FORMAT_WITH_AUTH};
 
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -52,6 +53,27 @@ pub enum Operation {
         /// The hash of the token.
         token_hash: Bytes,
     },
+}
+
+impl Operation {
+    /// The format version that a member must know to apply this command (docs/upgrades.md). A node
+    /// proposes the command only if all members know that version. When it is applied, the state
+    /// gets that version, and older releases refuse the state.
+    pub fn format_version(&self) -> u32 {
+        match self {
+            Operation::Put(_)
+            | Operation::DeleteRange(_)
+            | Operation::Txn(_)
+            | Operation::Compact(_)
+            | Operation::SetMemberAttributes { .. }
+            | Operation::Alarm(_)
+            | Operation::GrantLease(_)
+            | Operation::RevokeLease { .. }
+            | Operation::RenewLease { .. }
+            | Operation::LeaseTime(_) => FIRST_FORMAT,
+            Operation::Auth(_) | Operation::Login { .. } => FORMAT_WITH_AUTH,
+        }
+    }
 }
 
 /// The attributes of a member that clients can see.

@@ -339,6 +339,16 @@ impl KvView {
         meta::members(self.view.as_ref())
     }
 
+    /// The newest [format version](Operation::format_version) of any applied command. A release
+    /// must know it to use this store.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn format_version(&self) -> Result<u32, StorageError> {
+        meta::format(self.view.as_ref())
+    }
+
     /// The membership as of [`KvView::applied`].
     ///
     /// # Errors

@@ -9,8 +9,13 @@ use raft_core::{Incarnation, NodeId};
 
 use crate::frame::Lane;
 
-/// The version of the protocol between nodes. Nodes with different versions do not connect.
-pub const PROTOCOL_VERSION: u32 = 4;
+/// The newest format version that this release knows. A release that adds something to the messages
+/// between nodes, to the log or to the state raises it by one (docs/upgrades.md).
+pub const FORMAT_VERSION: u32 = 5;
+
+/// The oldest format version that this release works with. Two nodes connect if their protocol
+/// versions differ by one at most, so if their format versions are equal or follow each other.
+pub const PROTOCOL_VERSION: u32 = FORMAT_VERSION - 1;
 
 /// The identity of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +48,9 @@ pub struct Hello {
 pub struct Welcome {
     /// Its [`PROTOCOL_VERSION`].
     pub protocol_version: u32,
+    /// The newest format version that the cluster may use with it: its [`FORMAT_VERSION`], or an
+    /// older one that its operator has set.
+    pub format_version: u32,
     /// The sender.
     pub sender: Identity,
 }
@@ -51,10 +59,10 @@ pub struct Welcome {
 /// other side's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The protocol versions differ.
+    /// The protocol versions differ by more than one.
     #[error(
         "the peer has protocol version {found}, this node {expected}: \
-         run releases with the same protocol version"
+         upgrade all members by one format version at a time"
     )]
     ProtocolVersion {
         /// This node's version.
@@ -123,7 +131,8 @@ impl Identity {
 
     /// The answer to a [`Hello`].
     pub fn welcome(&self) -> Welcome {
-        Welcome { protocol_version: PROTOCOL_VERSION, sender: *self }
+        let (protocol_version, format_version) = (PROTOCOL_VERSION, FORMAT_VERSION);
+        Welcome { protocol_version, format_version, sender: *self }
     }
 
     /// Checks a node that connects. `recorded` is its storage id in the membership, if there is
@@ -163,8 +172,9 @@ impl Identity {
     }
 }
 
-fn check_version(found: u32) -> Result<(), HandshakeError> {
-    if found != PROTOCOL_VERSION {
+/// Checks the protocol version of another node.
+pub(crate) fn check_version(found: u32) -> Result<(), HandshakeError> {
+    if found.abs_diff(PROTOCOL_VERSION) > 1 {
         return Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found });
     }
     Ok(())
@@ -205,6 +215,12 @@ mod tests {
         assert_eq!(two.check_hello(&hello, Some(201)), Ok(()));
         assert_eq!(one.check_welcome(&two.welcome(), NodeId(2), None), Ok(()));
         assert_eq!(one.check_welcome(&two.welcome(), NodeId(2), Some(202)), Ok(()));
+    }
+
+    #[test]
+    fn only_versions_that_follow_each_other_connect() {
+        let accepted: Vec<u32> = (0..100).filter(|found| check_version(*found).is_ok()).collect();
+        assert_eq!(accepted, [PROTOCOL_VERSION - 1, PROTOCOL_VERSION, PROTOCOL_VERSION + 1]);
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub use frame::{
     ForwardOutcome, ForwardRefusal, Frame, FrameBody, Lane, Progress, SnapshotChunk,
     SnapshotHeader, SnapshotProgress,
 };
-pub use handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
+pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
 pub use leases::{LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 pub use members::{
     ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRefusal, Changed, DataHash, HashFuture,

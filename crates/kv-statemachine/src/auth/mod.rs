@@ -38,7 +38,6 @@ use raft_storage::{Order, Scan, StateView, StorageError};
 use rpds::RedBlackTreeMapSync;
 
 use crate::codec::auth as codec;
-use crate::meta;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{META, corrupt};
 use crate::request::KeyRange;
@@ -392,7 +391,6 @@ impl AuthState {
 
     pub(crate) fn set_status(&mut self, overlay: &mut Overlay, status: AuthStatus) {
         overlay.put(META, STATUS_KEY.into(), codec::status_row(&status));
-        meta::write_format_with_auth(overlay);
         self.status = status;
     }
 

@@ -221,6 +221,7 @@ impl Import<'_> {
         })?;
         if status != auth.status() {
             auth.set_status(overlay, status);
+            meta::raise_format(overlay, meta::FORMAT_WITH_AUTH)?;
         }
         Ok(())
     }

@@ -83,7 +83,7 @@ fn code(error: &Error) -> Code {
             Code::Unknown
         }
         Error::Members(refusal) => change_code(*refusal),
-        Error::NotLeader | Error::BadTransferee | Error::NoSpaceToReclaim => {
+        Error::NotLeader | Error::BadTransferee | Error::NoSpaceToReclaim | Error::NeedsUpgrade { .. } => {
             Code::FailedPrecondition
         }
         Error::NoLeader

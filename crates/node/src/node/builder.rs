@@ -337,6 +337,15 @@ impl<S> NodeBuilder<S> {
         self
     }
 
+    /// Keeps the cluster from using anything newer than this format version, so that its members can
+    /// go back to an older release. The default and the maximum is
+    /// [`FORMAT_VERSION`](crate::FORMAT_VERSION). It has no effect on a version that is in use
+    /// already.
+    pub fn max_format_version(mut self, version: u32) -> Self {
+        self.common.peer_options.format_version = version.clamp(1, raft_net::FORMAT_VERSION);
+        self
+    }
+
     /// The election timeout. A follower campaigns when it has not heard from the leader for a
     /// random time between one and one and a half election timeouts.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {

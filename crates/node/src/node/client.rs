@@ -416,9 +416,10 @@ impl Client {
         task.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Checks the write against alarms, size and disk space, and replicates it.
+    /// Checks the write against versions, alarms, size and disk space, and replicates it.
     async fn propose(&self, write: PreparedOperation) -> Result<Response, Error> {
         let PreparedOperation { operation, rewritten_bytes, .. } = write;
+        self.check_format_version(&operation)?;
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(&operation)?;
         let cost = cost_bytes(&operation) + rewritten_bytes;

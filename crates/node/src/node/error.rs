@@ -69,6 +69,15 @@ pub enum Error {
     /// Defragmentation needs free disk space for a while, and there is too little.
     #[error("the disk has too little free space for a merge; free some space first")]
     NoSpaceToReclaim,
+    /// Not all members know this kind of request yet. Nothing was done.
+    #[error(
+        "this request needs format version {format_version}: all members must run a release that \
+         knows it, with no lower --max-format-version"
+    )]
+    NeedsUpgrade {
+        /// The format version of the request.
+        format_version: u32,
+    },
     /// A read from the disk failed.
     #[error("{0}")]
     Storage(String),

@@ -31,6 +31,7 @@ mod member;
 mod observer;
 mod replicated;
 mod space;
+mod versions;
 #[cfg_attr(
     not(feature = "server"),
     allow(dead_code, reason = "only a server has several watchers")
@@ -72,6 +73,7 @@ pub use raft_net::socket::ListenAddress;
 pub use raft_net::{ChangeRefusal, MemberChange, MemberStatus};
 pub use replicated::{Replicated, ReplicatedNode, ReplicationError};
 pub use space::{DiskReserve, DiskSpaceSource};
+pub use versions::FormatVersions;
 pub use watch::Watch;
 
 #[cfg(feature = "server")]

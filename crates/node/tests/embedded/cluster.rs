@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa::{ClientLimits, Consistency, Node, NodeBuilder, StartError};
+use balsa::{AuthChange, ClientLimits, Consistency, Error, FORMAT_VERSION, Node, NodeBuilder, StartError};
 use kv_statemachine::{KeyRange, RangeRequest};
 use raft_core::RoleName;
 use tempfile::TempDir;
@@ -168,4 +168,36 @@ async fn without_a_majority_only_serializable_reads_work() {
     let request = RangeRequest::of(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
     assert!(read.expect("a serializable read needs no other node").revision <= 2);
+}
+
+/// Roles came with format version 4. One member pretends to know only version 3.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_command_is_used_once_all_members_know_it() {
+    let older = |name: &str, builder: NodeBuilder| match name {
+        "n3" => builder.max_format_version(3),
+        _ => builder,
+    };
+    let mut cluster = Cluster::start_with(3, older).await;
+    let client = cluster.nodes["n1"].client();
+    let versions = || client.format_versions().expect("they are read");
+    let add_role = async |name: &str| client.change_auth(AuthChange::AddRole(name.into())).await;
+    until("the older member is connected", async || versions().cluster == 3).await;
+    client.put("old", "command").await.expect("all know it");
+    assert_eq!(add_role("first").await, Err(Error::NeedsUpgrade { format_version: 4 }));
+
+    cluster.stop("n3").await;
+    cluster.restart("n3").await;
+    until("all are upgraded", async || versions().cluster == FORMAT_VERSION).await;
+    assert_eq!(versions().data, 3, "an upgrade writes nothing");
+    add_role("first").await.expect("all know it now");
+    assert_eq!(versions().data, 4);
+
+    cluster.stop("n2").await;
+    until("a stopped member counts as older", async || versions().cluster < FORMAT_VERSION).await;
+    let limited = cluster.builder("n2").max_format_version(3).start().await.expect("it starts");
+    limited.client().ready().await.expect("it serves");
+    let limited_versions = limited.client().format_versions().expect("they are read");
+    assert_eq!((limited_versions.member, limited_versions.cluster), (3, 4), "4 is in use");
+    let second = AuthChange::AddRole("second".into());
+    limited.client().change_auth(second).await.expect("what is in use stays allowed");
 }

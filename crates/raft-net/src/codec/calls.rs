@@ -10,7 +10,7 @@ use wire::change_members_request::{Add, Change, Update};
 
 use super::{DecodeError, node, required};
 use crate::frame::Lane;
-use crate::handshake::{HandshakeError, Hello, Identity, Welcome};
+use crate::handshake::{check_version, HandshakeError, Hello, Identity, Welcome};
 use crate::leases::{LeaseReply, LeaseRequest};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRefusal, Changed, MemberChange, MemberStatus,
@@ -34,15 +34,15 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     }
 }
 
-/// Another protocol version may have other lanes. So an unknown lane is an error only with this
-/// version; otherwise the handshake refuses the version.
+/// Another protocol version may have other lanes. If the handshake will refuse that version, an
+/// unknown lane is no error here.
 pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, DecodeError> {
     let hello = required(hello, "the hello message")?;
     let lane = match hello.lane() {
         wire::Lane::Urgent => Lane::Urgent,
         wire::Lane::Bulk => Lane::Bulk,
         wire::Lane::Snapshot => Lane::Snapshot,
-        wire::Lane::Unspecified if hello.protocol_version != crate::PROTOCOL_VERSION => Lane::Bulk,
+        wire::Lane::Unspecified if check_version(hello.protocol_version).is_err() => Lane::Bulk,
         wire::Lane::Unspecified => return Err(DecodeError::Missing("the connection's lane")),
     };
     Ok(Hello {
@@ -65,12 +65,18 @@ pub(crate) fn welcome_to_wire(welcome: &Welcome) -> wire::Welcome {
         sender: welcome.sender.node.0,
         incarnation: welcome.sender.incarnation.0,
         storage_id: welcome.sender.storage_id,
+        format_version: welcome.format_version,
     }
 }
 
 pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, DecodeError> {
     Ok(Welcome {
         protocol_version: welcome.protocol_version,
+        format_version: match welcome.format_version {
+            // Nodes of version 4 have only this one number.
+            0 => welcome.protocol_version,
+            version => version,
+        },
         sender: Identity {
             cluster: welcome.cluster,
             node: node(welcome.sender)?,

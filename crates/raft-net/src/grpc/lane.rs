@@ -28,8 +28,9 @@ use crate::transport::TransportEvent;
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Makes requests to a peer on the connection of the urgent lane. `None` while that is not open.
-pub type OpenClient = Arc<Mutex<Option<PeerClient<Channel>>>>;
+/// A client for requests to a peer on the connection of the urgent lane, and the format version from
+/// its handshake. `None` while that lane is not open.
+pub type OpenClient = Arc<Mutex<Option<(PeerClient<Channel>, u32)>>>;
 
 /// The task of a lane.
 pub struct LaneTask {
@@ -148,7 +149,8 @@ impl LaneTask {
             Ok(session) => {
                 self.counters.lanes_opened.increment();
                 let incarnation = session.welcome.sender.incarnation;
-                tracing::info!(peer = self.label, lane = %self.lane, %incarnation, "lane opened");
+                let (peer, format_version) = (&self.label, session.welcome.format_version);
+                tracing::info!(peer, lane = %self.lane, %incarnation, format_version, "lane opened");
                 self.shared
                     .report_gone(self.peer, processes.reached(self.peer, incarnation, start));
             }
@@ -188,7 +190,7 @@ impl LaneTask {
         let stream = self.shared.opened(&session.welcome.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
-        self.set_client(Some(session.client.clone()));
+        self.set_client(Some((session.client.clone(), session.welcome.format_version)));
         let why = tokio::select! {
             reply = session.replies.message() => match reply {
                 Ok(_) => "closed by the peer".to_owned(),
@@ -227,7 +229,7 @@ impl LaneTask {
         }
     }
 
-    fn set_client(&self, client: Option<PeerClient<Channel>>) {
+    fn set_client(&self, client: Option<(PeerClient<Channel>, u32)>) {
         if self.lane == Lane::Urgent {
             *self.client.lock().expect("no thread panics with this lock") = client;
         }

@@ -150,7 +150,14 @@ impl Link {
 
     /// Makes requests on an open connection to the peer. `None` if there is none.
     pub fn client(&self) -> Option<PeerClient<Channel>> {
-        self.client.lock().expect("no thread panics with this lock").clone()
+        let open = self.client.lock().expect("no thread panics with this lock");
+        open.as_ref().map(|(client, _)| client.clone())
+    }
+
+    /// The format version of the peer. `None` if there is no open connection.
+    pub fn format_version(&self) -> Option<u32> {
+        let open = self.client.lock().expect("no thread panics with this lock");
+        open.as_ref().map(|(_, version)| *version)
     }
 
     /// Ends the pauses of all lanes that wait before they connect again.

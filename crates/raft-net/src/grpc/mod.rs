@@ -51,7 +51,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::frame::Frame;
-use crate::handshake::Identity;
+use crate::handshake::{FORMAT_VERSION, Identity};
 use crate::leases::{LeaseReply, LeaseRequest};
 use crate::listener::{ConnectionLimit, Listener};
 use crate::members::MemberService;
@@ -109,6 +109,9 @@ pub struct Options {
     /// The certificates for connections to `https` and `unixs` addresses. For incoming connections,
     /// see [`Listener::with_tls`].
     pub tls: Option<Tls>,
+    /// The newest format version that the cluster may use with this node. Peers learn it in the
+    /// handshake. At most [`FORMAT_VERSION`].
+    pub format_version: u32,
 }
 
 impl Default for Options {
@@ -127,6 +130,7 @@ impl Default for Options {
             linger: Duration::from_secs(10),
             drain_timeout: Duration::from_millis(500),
             tls: None,
+            format_version: FORMAT_VERSION,
         }
     }
 }
@@ -185,6 +189,12 @@ impl GrpcTransport {
     /// The counts of each peer that was ever known or connected.
     pub fn counts(&self) -> BTreeMap<NodeId, PeerCounts> {
         self.shared.counters.read()
+    }
+
+    /// The [`Options::format_version`] of a peer. `None` while it is not connected, since it may
+    /// come back as another release.
+    pub fn format_version(&self, peer: NodeId) -> Option<u32> {
+        self.shared.link(peer)?.format_version()
     }
 
     /// How many connections to this node ended with an error: they had no valid HTTP, or broke.

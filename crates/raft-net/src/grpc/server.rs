@@ -30,7 +30,7 @@ use super::message_limit;
 use super::shared::{OpenStream, Shared};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
-use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION};
+use crate::handshake::{self, HandshakeError, Hello, Identity, Welcome};
 use crate::leases::MAX_LEASE_REQUESTS;
 use crate::listener::{Connection, remote_address, socket_of};
 use crate::members::{DataHash, HashRequest, MemberService};
@@ -79,7 +79,9 @@ impl peer_server::Peer for PeerService {
         let answer = match self.check_hello(&hello) {
             Ok(()) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
-                let welcome = codec::welcome_to_wire(&self.shared.identity.welcome());
+                let format_version = self.shared.options.format_version;
+                let welcome = Welcome { format_version, ..self.shared.identity.welcome() };
+                let welcome = codec::welcome_to_wire(&welcome);
                 let inbound = Inbound {
                     shared: Arc::clone(&self.shared),
                     counters: self.shared.counters.of(peer.node),
@@ -106,18 +108,9 @@ impl peer_server::Peer for PeerService {
         request: Request<wire::InquireRequest>,
     ) -> Result<Response<wire::InquireReply>, Status> {
         let request = request.into_inner();
-        let Identity { cluster, node, incarnation, .. } = self.shared.identity;
-        let refusal = if request.protocol_version != PROTOCOL_VERSION {
-            let found = request.protocol_version;
-            Some(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found })
-        } else if request.cluster != cluster {
-            Some(HandshakeError::Cluster { expected: cluster, found: request.cluster })
-        } else {
-            None
-        };
-        if let Some(error) = refusal {
-            return Err(Status::failed_precondition(error.to_string()));
-        }
+        check_version(request.protocol_version)?;
+        self.check_cluster(request.cluster)?;
+        let Identity { node, incarnation, .. } = self.shared.identity;
         Ok(Response::new(wire::InquireReply {
             sender: node.0,
             incarnation: incarnation.0,
@@ -143,11 +136,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        let Identity { cluster, .. } = self.shared.identity;
-        if request.cluster != cluster {
-            let error = HandshakeError::Cluster { expected: cluster, found: request.cluster };
-            return Err(Status::failed_precondition(error.to_string()));
-        }
+        self.check_cluster(request.cluster)?;
         let change = codec::change_from_wire(request.change).map_err(invalid)?;
         let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
         let outcome = self.member_service.change(change, timeout).await;
@@ -226,11 +215,7 @@ impl PeerService {
 }
 
 fn check_version(found: u32) -> Result<(), Status> {
-    if found == PROTOCOL_VERSION {
-        return Ok(());
-    }
-    let error = HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found };
-    Err(Status::failed_precondition(error.to_string()))
+    handshake::check_version(found).map_err(|error| Status::failed_precondition(error.to_string()))
 }
 
 /// A lane from a peer.

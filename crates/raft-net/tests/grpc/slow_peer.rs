@@ -88,6 +88,7 @@ impl peer_server::Peer for Service {
         let (replies, stream) = tokio::sync::mpsc::channel(1);
         let welcome = wire::Welcome {
             protocol_version: PROTOCOL_VERSION,
+            format_version: 0,
             cluster: self.identity.cluster,
             sender: self.identity.node.0,
             incarnation: self.identity.incarnation.0,

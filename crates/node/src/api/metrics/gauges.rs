@@ -10,7 +10,7 @@ use raft_net::grpc::PeerCounts;
 
 use super::{ClientBytes, Registry};
 use crate::api::admission::OpenRequests;
-use crate::{Alarm, LeaseCounts, NodeStatus, TlsStatus, WatchCounts, api};
+use crate::{Alarm, FormatVersions, LeaseCounts, NodeStatus, TlsStatus, WatchCounts, api};
 
 /// Sets the gauges of the versions. They never change.
 pub fn set_versions(registry: &Registry) {
@@ -22,6 +22,17 @@ pub fn set_versions(registry: &Registry) {
     registry.gauge("etcd_cluster_version", help, &[cluster]).set(1);
     let own = ("version", api::BALSA_VERSION.to_owned());
     registry.gauge("balsa_build_info", "Which version is running.", &[own]).set(1);
+}
+
+/// Sets the gauges of the format versions.
+pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
+    let set = |name, help, version| registry.gauge(name, help, &[]).set(version);
+    let help = "The newest format version that this member knows and allows.";
+    set("balsa_member_format_version", help, versions.member);
+    let help = "The newest format version that the cluster may use.";
+    set("balsa_cluster_format_version", help, versions.cluster);
+    let help = "The newest format version that was used. Older releases cannot run as members.";
+    set("balsa_data_format_version", help, versions.data);
 }
 
 /// Sets the gauges of the node's status.

@@ -213,6 +213,10 @@ impl Metrics {
         let help = "The auth revision, which each change of users or roles raises.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
         revision.set(client.auth_status().revision as f64);
+        match client.format_versions() {
+            Ok(versions) => gauges::set_format_versions(&self.registry, versions),
+            Err(error) => tracing::warn!(%error, "the format versions are not known"),
+        }
         self.render_status(&client.status())
     }
 

@@ -3,6 +3,7 @@
 use std::env::consts::{ARCH, OS};
 use std::fmt::Write as _;
 
+use balsa::FORMAT_VERSION;
 use balsa::api::{API_VERSION, BALSA_VERSION};
 
 use crate::flags::{DevSettings, describe, describe_all};
@@ -17,7 +18,7 @@ pub const BUILD: &str = if HAS_ROCKSDB { "full" } else { "small, without RocksDB
 pub fn version() -> String {
     format!(
         "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nBuild: {BUILD}\n\
-         OS/Arch: {OS}/{ARCH}\n"
+         Format Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
     )
 }
 

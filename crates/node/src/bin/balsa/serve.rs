@@ -181,6 +181,7 @@ async fn start(
         .corruption_checks(settings.corruption_checks)
         .catch_up_log_bytes(settings.catch_up_log_bytes)
         .disk_reserve(settings.disk_reserve)
+        .max_format_version(settings.max_format_version)
         .observer(metrics)
         .client_limits(ClientLimits {
             timeout: settings.request_timeout(),

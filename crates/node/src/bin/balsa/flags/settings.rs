@@ -8,7 +8,7 @@ use balsa::api::Jwt;
 use balsa::driver::request::MAX_COMMAND_BYTES;
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
-    ListenAddress,
+    FORMAT_VERSION, ListenAddress,
 };
 
 use super::FlagError;
@@ -117,6 +117,8 @@ pub struct Settings {
     pub log_outputs: Vec<String>,
     /// Whether to make a new cluster of this member alone, after the majority is lost.
     pub force_new_cluster: bool,
+    /// The newest format version that the cluster may use.
+    pub max_format_version: u32,
     /// Whether the state is kept in memory.
     pub state_in_memory: bool,
     /// Whether the node stops at the end of its standard input.
@@ -232,6 +234,7 @@ impl Settings {
             )?,
             log_outputs: values.text("log-outputs").split(',').map(str::to_owned).collect(),
             force_new_cluster: values.switch("force-new-cluster")?,
+            max_format_version: max_format_version(values)?,
             state_in_memory: values.switch("state-in-memory")?,
             stop_with_stdin: values.switch("stop-with-stdin")?,
             name,
@@ -249,6 +252,15 @@ fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
     Ok(match values.time("watch-progress-notify-interval")? {
         Duration::ZERO => Duration::from_secs(10 * 60),
         interval => interval.max(Duration::from_millis(100)),
+    })
+}
+
+/// A limit below the previous version counts as that version. It may be left over from an earlier
+/// upgrade, and must not prevent a start.
+fn max_format_version(values: &Values) -> Result<u32, FlagError> {
+    Ok(match values.number_up_to("max-format-version", u64::from(u32::MAX))? {
+        0 => FORMAT_VERSION,
+        limit => u32::clamp(limit, FORMAT_VERSION - 1, FORMAT_VERSION),
     })
 }
 

@@ -389,6 +389,12 @@ pub const FLAGS: &[Flag] = &[
         "puts are refused with less free disk space than this; auto: a twentieth of it, 256 MiB at most; 0: never",
     ),
     implemented(
+        "max-format-version",
+        Number,
+        "0",
+        "the cluster uses nothing newer, so that an upgrade can be taken back; 0: no limit",
+    ),
+    implemented(
         "state-in-memory",
         Bool,
         "false",
