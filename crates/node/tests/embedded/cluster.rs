@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa::{AuthChange, ClientLimits, Consistency, Error, FORMAT_VERSION, Node, NodeBuilder, StartError};
+use balsa::{ClientLimits, Consistency, Error, FORMAT_VERSION, Node, NodeBuilder, StartError};
 use kv_statemachine::{KeyRange, RangeRequest};
 use raft_core::RoleName;
 use tempfile::TempDir;
@@ -180,16 +180,15 @@ async fn a_new_command_is_used_once_all_members_know_it() {
     let mut cluster = Cluster::start_with(3, older).await;
     let client = cluster.nodes["n1"].client();
     let versions = || client.format_versions().expect("they are read");
-    let add_role = async |name: &str| client.change_auth(AuthChange::AddRole(name.into())).await;
     until("the older member is connected", async || versions().cluster == 3).await;
     client.put("old", "command").await.expect("all know it");
-    assert_eq!(add_role("first").await, Err(Error::NeedsUpgrade { format_version: 4 }));
+    assert_eq!(client.add_role("first").await, Err(Error::NeedsUpgrade { format_version: 4 }));
 
     cluster.stop("n3").await;
     cluster.restart("n3").await;
     until("all are upgraded", async || versions().cluster == FORMAT_VERSION).await;
     assert_eq!(versions().data, 3, "an upgrade writes nothing");
-    add_role("first").await.expect("all know it now");
+    client.add_role("first").await.expect("all know it now");
     assert_eq!(versions().data, 4);
 
     cluster.stop("n2").await;
@@ -198,6 +197,5 @@ async fn a_new_command_is_used_once_all_members_know_it() {
     limited.client().ready().await.expect("it serves");
     let limited_versions = limited.client().format_versions().expect("they are read");
     assert_eq!((limited_versions.member, limited_versions.cluster), (3, 4), "4 is in use");
-    let second = AuthChange::AddRole("second".into());
-    limited.client().change_auth(second).await.expect("what is in use stays allowed");
+    limited.client().add_role("second").await.expect("what is in use stays allowed");
 }

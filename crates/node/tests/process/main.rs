@@ -48,5 +48,6 @@ mod partitions;
 mod random;
 mod requests;
 mod tls;
+mod upgrades;
 mod versions;
 mod watches;

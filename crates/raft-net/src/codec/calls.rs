@@ -10,7 +10,7 @@ use wire::change_members_request::{Add, Change, Update};
 
 use super::{DecodeError, node, required};
 use crate::frame::Lane;
-use crate::handshake::{check_version, HandshakeError, Hello, Identity, Welcome};
+use crate::handshake::{HandshakeError, Hello, Identity, Welcome, check_version};
 use crate::leases::{LeaseReply, LeaseRequest};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRefusal, Changed, MemberChange, MemberStatus,
@@ -332,6 +332,14 @@ mod tests {
         ] {
             assert_eq!(lease_reply_from_wire(&lease_reply_to_wire(&reply)), reply);
         }
+    }
+
+    #[test]
+    fn a_welcome_without_a_format_version_is_of_version_4() {
+        let mut welcome = wire::Welcome { protocol_version: 4, sender: 1, ..Default::default() };
+        assert_eq!(welcome_from_wire(&welcome).map(|read| read.format_version), Ok(4));
+        welcome.format_version = 5;
+        assert_eq!(welcome_from_wire(&welcome).map(|read| read.format_version), Ok(5));
     }
 
     #[test]

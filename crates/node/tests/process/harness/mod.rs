@@ -24,7 +24,7 @@ pub use cluster::TestCluster;
 pub use link::Link;
 pub use load::Load;
 pub use network::Network;
-pub use programs::{balsa, etcd_tools, library};
+pub use programs::{balsa, etcd_tools, library, previous_balsa};
 pub use record::Record;
 pub use resources::{lower_priority, memory, peak_memory, raise_open_files};
 pub use single::SingleNode;

@@ -16,7 +16,13 @@ pub fn balsa() -> PathBuf {
 /// The folder with the programs `etcd`, `etcdctl` and `etcdutl`. They are built at the first call.
 pub fn etcd_tools() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(build)
+    FOLDER.get_or_init(|| build("etcd"))
+}
+
+/// The program of the previous format version: the one in the environment variable
+/// `PREVIOUS_BALSA`, or one that is built from the history of the repository.
+pub fn previous_balsa() -> PathBuf {
+    env::var_os("PREVIOUS_BALSA").map_or_else(|| build("previous"), PathBuf::from)
 }
 
 /// Compiles a C file of this crate to a library for `LD_PRELOAD`.
@@ -45,19 +51,20 @@ fn crate_folder() -> PathBuf {
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }
 
-fn build() -> PathBuf {
+/// Runs the script with this name in `scripts`, and returns the path that it prints.
+fn build(name: &str) -> PathBuf {
     let crate_folder = crate_folder();
     let root = crate_folder.ancestors().nth(2).expect("crates/node lies two folders deep");
     // In cargo's target folder, which also has the tested binary.
     let target = Path::new(env!("CARGO_BIN_EXE_balsa")).ancestors().nth(2);
     let target = target.expect("target/release/balsa lies two folders deep");
-    let output = Command::new(root.join("scripts/etcd"))
-        .arg(target.join("etcd"))
+    let output = Command::new(root.join("scripts").join(name))
+        .arg(target.join(name))
         .output()
-        .expect("scripts/etcd can be started");
+        .expect("the script can be started");
     assert!(
         output.status.success(),
-        "etcd could not be built:\n{}",
+        "scripts/{name} has failed:\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
     let folder = String::from_utf8(output.stdout).expect("a path in UTF-8");

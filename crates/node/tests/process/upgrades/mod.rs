@@ -1,0 +1,147 @@
+//! Tests of upgrades from the previous format version, and of the way back (docs/upgrades.md).
+
+use std::env;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use raft_net::FORMAT_VERSION;
+
+use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools, previous_balsa};
+use super::installations::INSTALLED;
+
+/// This folder.
+const HERE: &str = "tests/process/upgrades";
+const CLIENTS: usize = 12;
+/// The writes that a member misses while it is down. With so many, it needs a snapshot.
+const MISSED_WRITES: usize = 3_000;
+const SNAPSHOT_COUNT: [&str; 2] = ["--snapshot-count", "500"];
+/// The new members trace each write, so that the old ones get frames with a field that they do not
+/// know. There is no collector.
+const NEW_FLAGS: [&str; 3] = [
+    "--enable-distributed-tracing",
+    "--distributed-tracing-sampling-rate=1000000",
+    "--distributed-tracing-address=127.0.0.1:1",
+];
+
+/// The previous version wrote `previous.tar.xz`, and `previous.txt` is what it read from it. With the
+/// state in memory, a node reads everything from the snapshot and the log.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_folder_of_the_previous_version_is_read() {
+    let here = Path::new(HERE);
+    let expected = fs::read_to_string(here.join("previous.txt")).expect("it exists");
+    let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("it is set"));
+    for flags in [&[][..], &["--state-in-memory"]] {
+        let mut cluster = TestCluster::unstarted(1, flags, &[]);
+        let archive = here.join("previous.tar.xz");
+        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.folder()));
+        cluster.start().expect("the node starts");
+        cluster.wait_for_log(0, &["ready to serve client requests"]).await;
+        let mut read = Command::new(here.join("sample"));
+        read.arg("read").env("PATH", &path).env("ETCDCTL_ENDPOINTS", &cluster.endpoints()[0]);
+        assert_eq!(output_of(&mut read), expected, "with {flags:?}");
+        assert_eq!(cluster.metric(0, "balsa_data_format_version").await, 4.0);
+    }
+}
+
+/// This program with a limit stands for the previous one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_under_load_is_upgraded_and_taken_back() {
+    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
+    upgrade_and_take_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds the previous version, which takes as long as a first build; run by `make proofs`"]
+async fn a_cluster_of_the_previous_program_is_upgraded_and_taken_back() {
+    upgrade_and_take_back(Release { program: previous_balsa(), flags: Vec::new() }).await;
+}
+
+/// A program with the flags that only it gets.
+struct Release {
+    program: PathBuf,
+    flags: Vec<OsString>,
+}
+
+async fn upgrade_and_take_back(old: Release) {
+    let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
+    let mut cluster = TestCluster::unstarted_on(&old.program, 3, &SNAPSHOT_COUNT, &[]);
+    (0..3).for_each(|node| cluster.process(node).spec_mut().args.extend(old.flags.clone()));
+    cluster.start_all().await;
+    let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
+    load.wait_for_writes(1_000).await;
+
+    // The leader is first, so that a new member follows an old leader, and then leads an old one.
+    let first = cluster.wait_leader().await;
+    let [second, third] = cluster.others(first)[..] else { panic!("there are three nodes") };
+    replace(&mut cluster, &load, first, &old, &new).await;
+    hand_over_to(&mut cluster, first).await;
+    replace(&mut cluster, &load, second, &old, &new).await;
+    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    replace(&mut cluster, &load, third, &old, &new).await;
+    for node in 0..3 {
+        wait_for_cluster_version(&mut cluster, node, FORMAT_VERSION).await;
+    }
+
+    // An old member gets the snapshot of a new leader, and then leads new members.
+    replace(&mut cluster, &load, third, &new, &old).await;
+    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    hand_over_to(&mut cluster, third).await;
+    replace(&mut cluster, &load, second, &new, &old).await;
+    replace(&mut cluster, &load, first, &new, &old).await;
+
+    let (writes, failures) = (load.acknowledged(), load.failures());
+    println!("{writes} writes, 6 restarts, {} failed: {failures:?}", failures.len());
+    // The leader has changed three times, and each client has one write in flight.
+    assert!(failures.len() <= 3 * CLIENTS, "{failures:?}");
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+/// Stops a node, and starts it as another release. Its clients use the other nodes meanwhile.
+async fn replace(
+    cluster: &mut TestCluster,
+    load: &Load,
+    node: usize,
+    from: &Release,
+    to: &Release,
+) {
+    let mut others = cluster.endpoints();
+    others.remove(node);
+    load.move_to(&others).await;
+    let (term, failed) = (cluster.term().await, load.failed());
+    let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("the node stops");
+    assert!(ended.success(), "{ended}");
+    load.wait_for_more_writes(MISSED_WRITES).await;
+
+    let spec = cluster.process(node).spec_mut();
+    spec.program.clone_from(&to.program);
+    spec.args.retain(|flag| !from.flags.contains(flag));
+    spec.args.extend(to.flags.clone());
+    cluster.start_node(node).await;
+    assert!(cluster.metric(node, INSTALLED).await > 0.0, "it has caught up without a snapshot");
+    load.move_to(&cluster.endpoints()).await;
+    load.wait_for_more_writes(1_000).await;
+    if cluster.term().await == term {
+        assert_eq!(load.failed(), failed, "without a change of leader: {:?}", load.failures());
+    }
+}
+
+async fn hand_over_to(cluster: &mut TestCluster, node: usize) {
+    let (leader, id) = (cluster.wait_leader().await, cluster.id(node).await);
+    cluster.connection(leader).move_leader(id, STEP_TIMEOUT).await.expect("it takes over");
+}
+
+async fn wait_for_cluster_version(cluster: &mut TestCluster, node: usize, version: u32) {
+    let began = std::time::Instant::now();
+    while cluster.metric(node, "balsa_cluster_format_version").await != f64::from(version) {
+        assert!(began.elapsed() < STEP_TIMEOUT, "node {node} never has cluster version {version}");
+    }
+}
+
+fn output_of(command: &mut Command) -> String {
+    let output = command.output().expect("the program can be started");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("it is text")
+}
