@@ -40,10 +40,10 @@ pub use kv_statemachine::{
 pub use node::{
     Alarm, AlarmKind, AuthSettings, AutoCompaction, Backup, ChangePolicy, ChangeRefusal, Client,
     ClientLimits, Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver,
-    Error, FormatVersions, Founder, Header, HeldLease, HeldLock, KvSettings, LeaseCounts, LeaseTime, ListenAddress,
-    MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus, Replicated, ReplicatedNode,
-    ReplicationError, RestoreError, RestoreSource, Restored, StartError, TransportFactory, Watch,
-    cluster_id, member_id,
+    Error, FormatVersions, Founder, Header, HeldLease, HeldLock, KvSettings, LeaseCounts,
+    LeaseTime, ListenAddress, MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus,
+    Replicated, ReplicatedNode, ReplicationError, RestoreError, RestoreSource, Restored,
+    StartError, TransportFactory, Watch, cluster_id, member_id,
 };
 #[cfg(feature = "node")]
 pub use raft_core::{Index, Limits, NodeId, RoleName, Term};

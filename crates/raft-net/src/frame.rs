@@ -12,7 +12,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use raft_core::{Message, NodeId, Position, Refusal, RequestId, SnapshotMeta, Term, TransferId};
+use raft_core::{
+    Index, Message, NodeId, Position, Refusal, RequestId, SnapshotMeta, Term, TransferId,
+};
 use raft_storage::Chunk;
 
 /// One message between two nodes.
@@ -22,6 +24,26 @@ pub struct Frame {
     pub group: u64,
     /// The content.
     pub body: FrameBody,
+    /// The writes in it that belong to a trace. The receiver may ignore them.
+    pub traces: Vec<TracedWrite>,
+}
+
+/// A write in a frame that belongs to a trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TracedWrite {
+    /// The index of its entry; 0 for a forwarded write.
+    pub index: Index,
+    /// The span of the client's call.
+    pub context: TraceContext,
+}
+
+/// Identifies a span of a trace, as in W3C Trace Context.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceContext {
+    /// The trace.
+    pub trace_id: u128,
+    /// The span.
+    pub span_id: u64,
 }
 
 /// The content of a frame.
@@ -166,7 +188,7 @@ impl Lane {
 impl Frame {
     /// A frame of group 0.
     pub fn new(body: FrameBody) -> Frame {
-        Frame { group: 0, body }
+        Frame { group: 0, body, traces: Vec::new() }
     }
 
     /// The lane for this frame.

@@ -33,7 +33,7 @@ pub use address::{InvalidAddress, PeerAddress};
 pub use backoff::Backoff;
 pub use frame::{
     ForwardOutcome, ForwardRefusal, Frame, FrameBody, Lane, Progress, SnapshotChunk,
-    SnapshotHeader, SnapshotProgress,
+    SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
 pub use leases::{LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};

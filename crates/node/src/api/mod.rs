@@ -25,6 +25,7 @@
 //! | `gateway` | the gRPC services as JSON over HTTP |
 //! | `pages` | health checks, version and metrics over HTTP |
 //! | `metrics` | the metrics, in the format of Prometheus |
+//! | `otlp` | traces and metrics for an OpenTelemetry collector |
 //!
 //! Methods of etcd that are not implemented yet are answered with `Unimplemented`.
 
@@ -37,6 +38,7 @@ mod gateway;
 mod go_grpc;
 mod metrics;
 mod options;
+mod otlp;
 mod pages;
 mod router;
 mod service;
@@ -61,6 +63,7 @@ use crate::runtime::OwnedRuntime;
 pub use auth::{Jwt, JwtError};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
+pub use otlp::{Collector, CollectorAddress, Traces};
 pub use raft_net::listener::Listener;
 
 use auth::Authenticator;
@@ -152,6 +155,9 @@ impl Server {
                     ConnectionHandler::new(router.clone(), options, &metrics, &server.stop);
                 server.listen(listener, limit, handler).map_err(ServeError::Socket)?;
             }
+        }
+        if let Some((collector, interval)) = options.pushed_metrics.clone() {
+            server.spawn(otlp::push_metrics(collector, interval, Arc::clone(&metrics), client));
         }
         server.spawn(keep_metrics_small(metrics));
         Ok(server)

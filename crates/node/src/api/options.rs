@@ -7,6 +7,7 @@ use raft_net::listener::Listener;
 
 use super::admission::RequestLimits;
 use super::auth::Jwt;
+use super::otlp::Collector;
 
 /// How many files a node opens without clients, whatever the size of its state: 512 for the state,
 /// as many for one that replaces it, and the rest for the log, snapshots and peers. If a process
@@ -71,6 +72,8 @@ pub struct Options {
     pub threads: usize,
     /// Whether there is a histogram of latencies for each method.
     pub extensive_metrics: bool,
+    /// A collector to which all metrics are sent by OTLP, and how often.
+    pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the gRPC services are also served as JSON over HTTP.
     pub has_gateway: bool,
     /// The host names that HTTP requests may have, without ports. Empty: all.
@@ -143,6 +146,7 @@ impl Default for Options {
             // The other cores are for the workers of the node.
             threads: cores.div_ceil(2).clamp(1, 8),
             extensive_metrics: false,
+            pushed_metrics: None,
             has_gateway: true,
             allowed_hosts: vec![],
             allowed_origins: vec![],

@@ -83,9 +83,10 @@ fn code(error: &Error) -> Code {
             Code::Unknown
         }
         Error::Members(refusal) => change_code(*refusal),
-        Error::NotLeader | Error::BadTransferee | Error::NoSpaceToReclaim | Error::NeedsUpgrade { .. } => {
-            Code::FailedPrecondition
-        }
+        Error::NotLeader
+        | Error::BadTransferee
+        | Error::NoSpaceToReclaim
+        | Error::NeedsUpgrade { .. } => Code::FailedPrecondition,
         Error::NoLeader
         | Error::LeaderChanged
         | Error::TimedOut

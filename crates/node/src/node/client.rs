@@ -41,7 +41,7 @@ use super::handle::{MemberRecords, NodeHandle};
 use super::leases::{LeaseCounts, Leases};
 use super::member::{self, Founder};
 use super::space::SpaceLimiter;
-use crate::replica::ReplicaHandle;
+use crate::replica::{ReplicaHandle, Trace};
 
 /// How many writes are measured at a time, on the threads for slow reads. Measuring determines how
 /// many bytes a write would read and write.
@@ -408,11 +408,11 @@ impl Client {
         let permits = permits.map_err(|_closed| Error::Stopped)?;
         let client = self.clone();
         // The task holds the permits until the write is done, even if the caller is gone.
-        let task = self.inner.runtime.spawn(async move {
+        let task = self.inner.runtime.spawn(Trace::continue_in(async move {
             let answer = client.propose(write).await;
             drop(permits);
             answer
-        });
+        }));
         task.await.unwrap_or(Err(Error::Stopped))
     }
 

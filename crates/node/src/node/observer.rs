@@ -10,7 +10,7 @@ use raft_net::{MemberStatus, Peer, PeerAddress, Transport, member_label};
 use super::member;
 use crate::driver::Worker;
 use crate::driver::queues::Notice;
-use crate::replica::{Observer, lock};
+use crate::replica::{Observer, Span, lock};
 
 /// Logs the notices of the replica, updates the transport's list of peers, and passes each notice
 /// to the observer of the user.
@@ -138,6 +138,14 @@ impl Observer for NodeObserver {
 
     fn worker_ran(&self, worker: Worker, took: Duration) {
         self.user_observer.worker_ran(worker, took);
+    }
+
+    fn wants_spans(&self) -> bool {
+        self.user_observer.wants_spans()
+    }
+
+    fn span(&self, span: &Span) {
+        self.user_observer.span(span);
     }
 }
 

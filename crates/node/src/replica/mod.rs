@@ -18,6 +18,7 @@
 
 mod observer;
 mod shared;
+mod traces;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -38,6 +39,7 @@ use crate::driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Wo
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
 pub(crate) use shared::lock;
 pub use shared::{Leadership, Threads};
+pub use traces::{Span, Trace};
 
 use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 

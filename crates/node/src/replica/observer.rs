@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tracing::{Level, enabled, trace};
 
+use super::Span;
 use crate::driver::Worker;
 use crate::driver::queues::{Notice, Output};
 
@@ -30,6 +31,16 @@ pub trait Observer: Send + Sync {
     /// Called after each run of a worker that had work.
     fn worker_ran(&self, worker: Worker, took: Duration) {
         let _ = (worker, took);
+    }
+
+    /// Whether the replica follows [traced](super::Trace) requests. It is asked once, at the start.
+    fn wants_spans(&self) -> bool {
+        false
+    }
+
+    /// Called after each step of a traced request, also of one that another member has received.
+    fn span(&self, span: &Span) {
+        let _ = span;
     }
 }
 

@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::thread::{self, JoinHandle, Thread};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use raft_core::{Event, NodeId, RoleName, Status, StopReason, Term, Time};
 use raft_net::{Transport, TransportEvent};
@@ -29,6 +29,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::CallError;
 use super::observer::{self, Observer};
+use super::traces::Tracer;
 use crate::driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use crate::driver::raft_worker::RaftWorker;
 use crate::driver::request::{
@@ -152,6 +153,8 @@ pub struct Shared<R> {
     is_stopping: AtomicBool,
     transport: OnceLock<Arc<dyn Transport>>,
     observer: Arc<dyn Observer>,
+    /// `None` unless the observer wants spans.
+    tracer: Option<Mutex<Tracer>>,
 }
 
 impl<R> Shared<R> {
@@ -177,6 +180,7 @@ impl<R> Shared<R> {
             threads: Default::default(),
             is_stopping: AtomicBool::new(false),
             transport: OnceLock::new(),
+            tracer: observer.wants_spans().then(Mutex::default),
             observer,
         }
     }
@@ -249,6 +253,9 @@ impl<R> Shared<R> {
         };
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
         observer::trace_request();
+        if let Some(tracer) = &self.tracer {
+            Tracer::submitted(tracer, call);
+        }
         lock(&self.inboxes).raft.requests.push_back(Request { call, deadline, body });
         Ok(is_alone)
     }
@@ -257,6 +264,11 @@ impl<R> Shared<R> {
     pub fn deliver(&self, event: TransportEvent) {
         if self.is_stopping() {
             return;
+        }
+        if let (Some(tracer), TransportEvent::Frame { frame, .. }) = (&self.tracer, &event)
+            && !frame.traces.is_empty()
+        {
+            lock(tracer).received(frame, SystemTime::now());
         }
         lock(&self.inboxes).raft.peers.push_back(event);
         self.run_raft();
@@ -295,10 +307,20 @@ impl<R> Shared<R> {
         let took = began.elapsed();
         self.observer.worker_ran(worker, took);
         observer::trace_run(worker, took, output);
-        if result.is_ok() {
-            self.route(output);
+        match &self.tracer {
+            _ if result.is_err() => {}
+            None => self.route(output),
+            Some(tracer) => self.route_with_traces(tracer, took, output),
         }
         result
+    }
+
+    /// Routes the output of a run that has just ended, and then reports its spans.
+    fn route_with_traces(&self, tracer: &Mutex<Tracer>, took: Duration, output: &mut Output<R>) {
+        let now = SystemTime::now();
+        let spans = lock(tracer).ran(now - took, now, output);
+        self.route(output);
+        spans.iter().for_each(|span| self.observer.span(span));
     }
 
     /// Runs the Raft worker while there is input, unless another thread does. To be called

@@ -157,7 +157,8 @@ async fn record_peer_request() -> Vec<u8> {
         let request = wire::RequestId { node: 2, incarnation: 4, counter: 1 };
         let forward =
             wire::Forward { term: 1, request: Some(request), format: 1, payload: "value".into() };
-        let frame = wire::Frame { group: 0, body: Some(wire::frame::Body::Forward(forward)) };
+        let frame =
+            wire::Frame { body: Some(wire::frame::Body::Forward(forward)), ..Default::default() };
         let messages =
             [wire::lane_request::Message::Hello(hello), wire::lane_request::Message::Frame(frame)];
         let requests = messages.map(|message| wire::LaneRequest { message: Some(message) });

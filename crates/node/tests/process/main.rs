@@ -48,6 +48,7 @@ mod partitions;
 mod random;
 mod requests;
 mod tls;
+mod traces;
 mod upgrades;
 mod versions;
 mod watches;

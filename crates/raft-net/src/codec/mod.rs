@@ -8,7 +8,7 @@
 #[cfg(feature = "grpc")]
 mod calls;
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 use proto::balsa::raft::v1 as wire;
 use proto::sealed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
@@ -20,7 +20,7 @@ use raft_storage::Chunk;
 
 use crate::frame::{
     ForwardOutcome, ForwardRefusal, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress,
+    SnapshotProgress, TraceContext, TracedWrite,
 };
 
 #[cfg(feature = "grpc")]
@@ -43,6 +43,9 @@ pub const MAX_FILE_NAME_BYTES: usize = 255;
 /// The maximum term, index, round or counter. No cluster reaches it. A higher number is invalid,
 /// since further counting could overflow.
 pub const MAX_NUMBER: u64 = i64::MAX as u64;
+
+/// The size of an encoded [`TracedWrite`], in bytes.
+const TRACE_BYTES: usize = 32;
 
 /// Encodes a frame with a checksum, for transports that send single frames. The gRPC transport has
 /// its own checksum for each message.
@@ -180,7 +183,20 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
             Wire::SnapshotProgress(snapshot_progress_to_wire(progress))
         }
     };
-    wire::Frame { group: frame.group, body: Some(body) }
+    wire::Frame { group: frame.group, body: Some(body), traces: traces_to_wire(&frame.traces) }
+}
+
+fn traces_to_wire(traces: &[TracedWrite]) -> Bytes {
+    if traces.is_empty() {
+        return Bytes::new();
+    }
+    let mut bytes = Vec::with_capacity(traces.len() * TRACE_BYTES);
+    for TracedWrite { index, context } in traces {
+        bytes.put_u64(index.0);
+        bytes.put_u128(context.trace_id);
+        bytes.put_u64(context.span_id);
+    }
+    bytes.into()
 }
 
 fn message_to_wire(message: &Message) -> wire::RaftMessage {
@@ -352,7 +368,19 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
             FrameBody::SnapshotProgress(snapshot_progress_from_wire(progress)?)
         }
     };
-    Ok(Frame { group: frame.group, body })
+    Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })
+}
+
+fn traces_from_wire(bytes: &[u8]) -> Result<Vec<TracedWrite>, DecodeError> {
+    if !bytes.len().is_multiple_of(TRACE_BYTES) || bytes.len() > MAX_ENTRIES * TRACE_BYTES {
+        let (what, value) = ("the length of a frame's traces", bytes.len() as u64);
+        return Err(DecodeError::OutOfRange { what, value });
+    }
+    let trace = |mut bytes: &[u8]| TracedWrite {
+        index: Index(bytes.get_u64()),
+        context: TraceContext { trace_id: bytes.get_u128(), span_id: bytes.get_u64() },
+    };
+    Ok(bytes.chunks_exact(TRACE_BYTES).map(trace).collect())
 }
 
 fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError> {

@@ -539,7 +539,7 @@ mod tests {
     }
 
     fn frame(group: u64) -> wire::Frame {
-        wire::Frame { group, body: None }
+        wire::Frame { group, ..wire::Frame::default() }
     }
 
     fn pop(queue: &LaneQueue, connection: u64) -> Poll<Option<u64>> {

@@ -31,7 +31,12 @@ pub fn any_frame() -> impl Strategy<Value = Frame> {
             FrameBody::SnapshotProgress(SnapshotProgress { id, chunks, progress })
         }),
     ];
-    (any::<u64>(), body).prop_map(|(group, body)| Frame { group, body })
+    let trace = any::<(u64, u128, u64)>().prop_map(|(index, trace_id, span_id)| {
+        let context = raft_net::TraceContext { trace_id, span_id };
+        raft_net::TracedWrite { index: Index(index), context }
+    });
+    let traces = proptest::collection::vec(trace, 0..3);
+    (any::<u64>(), body, traces).prop_map(|(group, body, traces)| Frame { group, body, traces })
 }
 
 /// Chunk number 3 of a snapshot, of a file of this name.

@@ -198,7 +198,7 @@ fn a_connection_without_a_handshake_times_out() {
 fn an_invalid_frame_ends_the_stream_and_is_not_delivered() {
     let node = TestNode::start(listen(), identity(1, 101), Options::default());
     let mut raw = RawPeer::connected(&node, wire::Lane::Bulk);
-    raw.send(Message::Frame(wire::Frame { group: 0, body: None }));
+    raw.send(Message::Frame(wire::Frame::default()));
     let refused = raw.reply().expect_err("refused");
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(refused.message().contains("the frame's body is missing"), "{refused}");
@@ -214,7 +214,7 @@ fn messages_with_the_id_of_another_sender_are_refused() {
     let body = Some(wire::raft_message::Body::TimeoutNow(wire::TimeoutNow {}));
     let forged = wire::RaftMessage { from: 3, to: 1, term: 1, body };
     let body = Some(wire::frame::Body::Raft(forged));
-    raw.send(Message::Frame(wire::Frame { group: 0, body }));
+    raw.send(Message::Frame(wire::Frame { body, ..Default::default() }));
     let refused = raw.reply().expect_err("refused");
     assert_eq!(refused.message(), "a message from 3 to 1 on the lane from 2 to 1");
     assert_no_frames(&node);

@@ -76,7 +76,7 @@ fn a_damaged_chunk_is_refused_and_not_delivered() {
         ends_snapshot: false,
     };
     let body = Some(wire::frame::Body::SnapshotChunk(chunk));
-    raw.send(Message::Frame(wire::Frame { group: 0, body }));
+    raw.send(Message::Frame(wire::Frame { body, ..Default::default() }));
     let refused = raw.reply().expect_err("refused");
     assert!(refused.message().contains("chunk 0 (000001.sst at byte 0) has checksum"), "{refused}");
     until("the stream is closed", || node.transport.counts()[&NodeId(2)].streams_open == 0);

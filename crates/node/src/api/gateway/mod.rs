@@ -299,14 +299,15 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, and `Grpc-Metadata-NAME` as
-/// `NAME`. No service reads the other headers that etcd passes on.
+/// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, the headers of a trace, and
+/// `Grpc-Metadata-NAME` as `NAME`. No service reads the other headers that etcd passes on.
 fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
             Some(rest) if !rest.starts_with("grpc-") => HeaderName::try_from(rest).ok(),
-            _ => (name == header::AUTHORIZATION).then(|| name.clone()),
+            _ => matches!(name.as_str(), "authorization" | "traceparent" | "tracestate")
+                .then(|| name.clone()),
         };
         if let Some(name) = name {
             metadata.append(name, value.clone());

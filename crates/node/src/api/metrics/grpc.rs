@@ -1,5 +1,6 @@
 //! Counts the calls of gRPC services: each one when it begins, and by its status code when it ends.
-//! If the client disconnects, the code is `Canceled`.
+//! If the client disconnects, the code is `Canceled`. A call that is traced has its span for the same
+//! time.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -18,6 +19,7 @@ use tonic::Code;
 use tower_service::Service;
 
 use super::{Durations, Metrics, Registry};
+use crate::api::otlp::CallSpan;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -49,8 +51,11 @@ where
     }
 
     fn call(&mut self, request: Request<R>) -> Self::Future {
-        let method = self.metrics.methods().get(request.uri().path());
-        let call = method.map(Call::start);
+        let path = request.uri().path();
+        let mut call = self.metrics.methods().get(path).map(Call::start);
+        if let (Some(traces), Some(call)) = (&self.metrics.traces, &mut call) {
+            call.span = traces.start_call(path, request.headers()).map(Box::new);
+        }
         CountedFuture { inner: self.inner.call(request), call }
     }
 }
@@ -68,8 +73,12 @@ where
     type Output = Result<Response<CountedBody<B>>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.inner).poll(context));
-        let mut call = self.call.take();
+        let CountedFuture { inner, call } = &mut *self;
+        let Ok(response) = ready!(match call.as_ref().and_then(|call| call.span.as_ref()) {
+            None => Pin::new(inner).poll(context),
+            Some(span) => span.trace.enter(|| Pin::new(inner).poll(context)),
+        });
+        let mut call = call.take();
         if let Some(code) = code_in(response.headers()) {
             // The response has no body.
             finish(&mut call, code);
@@ -120,18 +129,22 @@ struct Call {
     method: Arc<Method>,
     began: Instant,
     code: Code,
+    span: Option<Box<CallSpan>>,
 }
 
 impl Call {
     fn start(method: Arc<Method>) -> Call {
         method.count_started();
-        Call { method, began: Instant::now(), code: Code::Cancelled }
+        Call { method, began: Instant::now(), code: Code::Cancelled, span: None }
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
         self.method.count_handled(self.code, self.began.elapsed());
+        if let Some(span) = self.span.take() {
+            span.end(self.code);
+        }
     }
 }
 

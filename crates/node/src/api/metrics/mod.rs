@@ -18,9 +18,10 @@ use metrics_exporter_prometheus::{
 use raft_core::{NodeId, StepDownReason};
 
 use super::admission::OpenRequests;
+use super::otlp::Traces;
 use crate::driver::Worker;
 use crate::driver::queues::Notice;
-use crate::replica::Observer;
+use crate::replica::{Observer, Span};
 use crate::{Alarm, Client, NodeStatus, Tls};
 
 pub use grpc::{Counted, Methods};
@@ -102,6 +103,7 @@ pub struct Metrics {
     created: Instant,
     /// The certificates of each port that has any.
     tls: Vec<(&'static str, Tls)>,
+    traces: Option<Arc<Traces>>,
 }
 
 impl Metrics {
@@ -193,6 +195,7 @@ impl Metrics {
             leader: Mutex::new(None),
             created: Instant::now(),
             tls: Vec::new(),
+            traces: None,
             registry,
         }
     }
@@ -203,12 +206,23 @@ impl Metrics {
         self
     }
 
+    /// Traces the calls of the server and the steps of the node that get these metrics.
+    pub fn with_traces(self, traces: Option<Arc<Traces>>) -> Metrics {
+        Metrics { traces, ..self }
+    }
+
     /// All metrics as text, with the current status of the node.
     pub fn render(&self, client: &Client) -> String {
         let broken = client.peer_connections_broken();
         gauges::set_peer_counters(&self.registry, &client.peer_counts(), broken);
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
+        }
+        if let Some((ended, sent)) = self.traces.as_deref().map(Traces::counts) {
+            let help = "Spans of traces that have ended on this member.";
+            self.registry.counter("balsa_spans_total", help, &[]).absolute(ended);
+            let help = "Spans that the collector has taken. The others wait, or are lost.";
+            self.registry.counter("balsa_spans_sent_total", help, &[]).absolute(sent);
         }
         let help = "The auth revision, which each change of users or roles raises.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
@@ -335,6 +349,14 @@ impl Observer for Metrics {
             Worker::Apply => self.apply_runs.record(took),
             Worker::Raft | Worker::Fetch | Worker::Snapshot => {}
         }
+    }
+
+    fn wants_spans(&self) -> bool {
+        self.traces.is_some()
+    }
+
+    fn span(&self, span: &Span) {
+        self.traces.iter().for_each(|traces| traces.record(span));
     }
 }
 

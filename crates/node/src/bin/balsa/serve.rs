@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server};
+use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
 use balsa::driver::Fatal;
 use balsa::replica::Ending;
 use balsa::{
@@ -43,6 +43,8 @@ enum RunError {
     Listen { whom: &'static str, address: ListenAddress, error: io::Error },
     #[error("signals cannot be received: {0}")]
     Signals(io::Error),
+    #[error("traces cannot be sent: {0}")]
+    Traces(String),
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
@@ -74,7 +76,10 @@ async fn serve(settings: Settings) -> Result<ExitCode, RunError> {
     let (client_tls, peer_tls) = (client_tls?, peer_tls?);
     let listeners = listen(&settings, client_tls.as_ref())?;
     log_build(&settings);
+    let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
+    let traces = traces.transpose().map_err(RunError::Traces)?;
     let metrics = Metrics::new(settings.extensive_metrics)
+        .with_traces(traces.clone())
         .with_tls("client", client_tls.as_ref())
         .with_tls("peer", peer_tls.as_ref());
     let metrics = Arc::new(metrics);
@@ -112,6 +117,9 @@ async fn serve(settings: Settings) -> Result<ExitCode, RunError> {
     let stopping = async {
         server.shutdown().await;
         let stopped = if whole_cluster_stops { node.end().await } else { node.stop().await };
+        if let Some(traces) = traces {
+            traces.shutdown().await;
+        }
         exit_code(&ended.unwrap_or(stopped))
     };
     Ok(stop_in_time(stopping, &mut stop).await)
@@ -225,6 +233,7 @@ fn options(settings: &Settings) -> Options {
         keepalive_timeout: settings.keepalive_timeout,
         keepalive_min_time: settings.keepalive_min_time,
         extensive_metrics: settings.extensive_metrics,
+        pushed_metrics: settings.pushed_metrics.clone(),
         has_gateway: settings.has_gateway,
         allowed_hosts: settings.allowed_hosts.clone(),
         allowed_origins: settings.allowed_origins.clone(),

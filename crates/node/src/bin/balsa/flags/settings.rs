@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use balsa::api::Jwt;
+use balsa::api::{Collector, Jwt};
 use balsa::driver::request::MAX_COMMAND_BYTES;
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
@@ -95,6 +95,10 @@ pub struct Settings {
     pub keepalive_min_time: Duration,
     /// Whether there are histograms of the latency of each method.
     pub extensive_metrics: bool,
+    /// The collector of traces, and how many calls in a million are sampled.
+    pub traces: Option<(Collector, u32)>,
+    /// The collector of metrics, and how often it gets them.
+    pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the API is served as JSON over HTTP.
     pub has_gateway: bool,
     /// The host names that HTTP requests may have; empty for all.
@@ -218,6 +222,8 @@ impl Settings {
             keepalive_min_time: values.time("grpc-keepalive-min-time")?,
             extensive_metrics: values
                 .choose("metrics", &[("basic", false), ("extensive", true)])?,
+            traces: traces(values)?,
+            pushed_metrics: pushed_metrics(values)?,
             has_gateway: values.switch("enable-grpc-gateway")?,
             allowed_hosts: allowed_hosts(values),
             allowed_origins: allowed_origins(values)?,
@@ -252,6 +258,40 @@ fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
     Ok(match values.time("watch-progress-notify-interval")? {
         Duration::ZERO => Duration::from_secs(10 * 60),
         interval => interval.max(Duration::from_millis(100)),
+    })
+}
+
+fn traces(values: &Values) -> Result<Option<(Collector, u32)>, FlagError> {
+    if !values.switch("enable-distributed-tracing")? {
+        return Ok(None);
+    }
+    let per_million = values.number_up_to("distributed-tracing-sampling-rate", 1_000_000)?;
+    Ok(Some((collector(values, "distributed-tracing-address")?, per_million)))
+}
+
+fn pushed_metrics(values: &Values) -> Result<Option<(Collector, Duration)>, FlagError> {
+    if values.text("otlp-metrics-address").is_empty() {
+        return Ok(None);
+    }
+    let name = "otlp-metrics-interval";
+    let interval = values.time(name)?;
+    if interval < Duration::from_secs(1) {
+        return Err(FlagError::invalid(name, values.text(name), "it must be 1s at least"));
+    }
+    Ok(Some((collector(values, "otlp-metrics-address")?, interval)))
+}
+
+/// The collector whose address is in this flag.
+fn collector(values: &Values, name: &'static str) -> Result<Collector, FlagError> {
+    let address = values.text(name);
+    let instance = match values.text("distributed-tracing-instance-id") {
+        "" => values.text("name"),
+        instance => instance,
+    };
+    Ok(Collector {
+        address: address.parse().map_err(|why: &str| FlagError::invalid(name, address, why))?,
+        service: values.text("distributed-tracing-service-name").to_owned(),
+        instance: instance.to_owned(),
     })
 }
 
@@ -637,6 +677,15 @@ mod tests {
             (&[("snapshot-count", "0")], "greater than 0"),
             (&[("compact-hash-check-time", "0s")], "greater than 0"),
             (&[("feature-gates", "InitialCorruptChek=true")], "unrecognized feature gate"),
+            (
+                &[
+                    ("enable-distributed-tracing", "true"),
+                    ("distributed-tracing-sampling-rate", "1000001"),
+                ],
+                "1000000 at most",
+            ),
+            (&[("otlp-metrics-address", "https://collector:4317")], "HOST:PORT"),
+            (&[("otlp-metrics-address", "a:1"), ("otlp-metrics-interval", "0s")], "1s at least"),
             (&[("feature-gates", "CompactHashCheck")], "must be true or false"),
             (&[("max-concurrent-streams", "4294967296")], "at most"),
             (&[("grpc-keepalive-timeout", "5")], "no time"),

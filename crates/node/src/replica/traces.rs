@@ -1,0 +1,312 @@
+//! Follows traced requests through the workers of all members, and reports each step as a [`Span`].
+//!
+//! ```text
+//!   follower with the client   ├forward───────┤├sync──┤           ├apply┤
+//!                                              ├commit────────────┤
+//!   leader                        ├proposal┤├sync──┤         ├apply┤
+//!                                           ├commit──────────┤
+//!   other follower                             ├sync──┤           ├apply┤
+//!                                              ├commit────────────┤
+//! ```
+//!
+//! | span | from | until |
+//! |---|---|---|
+//! | `forward` | a follower has the request | the leader has sent it back as an entry |
+//! | `proposal` | the leader has the request | it has appended the entry |
+//! | `sync` | the log worker begins the group with the entry | the group is durable |
+//! | `commit` | the member has appended the entry | it has it on disk and knows that it is committed |
+//! | `apply` | then | the batch with the entry is applied |
+//! | `read index` | the member has a linearizable read | its state may be read |
+//! | `failed`, `change` | the member has the request | it has the error, or has changed members or leader |
+//!
+//! The workers know nothing of traces. The [`Tracer`] reads their output after each run, and adds
+//! the ids of traces to the frames that leave. Nothing of a trace is written to the log.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
+use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
+
+use super::lock;
+use crate::driver::queues::{ApplyItem, Output};
+use crate::driver::request::{CallId, Done};
+
+/// How many traced entries are remembered, and as many forwarded writes. Above that the oldest are
+/// forgotten, and their traces lack spans.
+const MAX_REMEMBERED: usize = 16_384;
+
+tokio::task_local! {
+    /// The trace of the current task's requests.
+    static CURRENT: Option<Arc<Trace>>;
+}
+
+/// One step of a traced request on this member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The step: `forward`, `proposal`, `sync`, `commit`, `apply`, `read index`, `change` or `failed`.
+    pub name: &'static str,
+    /// The span of the whole call, which may be on another member.
+    pub parent: TraceContext,
+    /// When the step began, by this member's clock.
+    pub start: SystemTime,
+    /// When it ended.
+    pub end: SystemTime,
+    /// The entry, if the request has one.
+    pub entry: Option<Position>,
+}
+
+/// The trace of a client's call, which makes one or more requests to the replica.
+#[derive(Debug)]
+pub struct Trace {
+    context: TraceContext,
+    /// When the first request was made, and when the last one was answered.
+    times: Mutex<(Option<SystemTime>, Option<SystemTime>)>,
+}
+
+impl Trace {
+    /// A trace whose spans get this parent.
+    pub fn new(context: TraceContext) -> Arc<Trace> {
+        Arc::new(Trace { context, times: Mutex::default() })
+    }
+
+    /// Runs a function. Requests that it makes to a replica belong to this trace. To trace a future,
+    /// poll it in the function.
+    pub fn enter<T>(self: &Arc<Trace>, run: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(Some(Arc::clone(self)), run)
+    }
+
+    /// Keeps a future in the current trace, if there is one, even if it is spawned as another task.
+    pub fn continue_in<F: Future>(future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(Trace::current(), future)
+    }
+
+    /// When the first request was made.
+    pub fn first_request(&self) -> Option<SystemTime> {
+        lock(&self.times).0
+    }
+
+    /// When the last request was answered.
+    pub fn last_answer(&self) -> Option<SystemTime> {
+        lock(&self.times).1
+    }
+
+    fn current() -> Option<Arc<Trace>> {
+        CURRENT.try_with(Clone::clone).ok().flatten()
+    }
+}
+
+/// The traced requests and entries of a replica.
+#[derive(Debug, Default)]
+pub(super) struct Tracer {
+    /// The requests of this member's clients that have no answer yet.
+    calls: BTreeMap<CallId, (Arc<Trace>, SystemTime)>,
+    /// Forwarded writes that are no entries yet, on the follower and on the leader.
+    forwarded: BTreeMap<RequestId, OpenSpan>,
+    /// The `commit` span of each entry. It stays after its end, since a slow follower may get the
+    /// entry later.
+    entries: BTreeMap<Position, OpenSpan>,
+    /// The `sync` spans, each with its write to the log, in order.
+    unsynced: VecDeque<(WriteSeq, OpenSpan)>,
+    /// The `apply` spans, in order.
+    unapplied: VecDeque<(Index, OpenSpan)>,
+}
+
+/// A span that has not ended.
+#[derive(Clone, Copy, Debug)]
+struct OpenSpan {
+    name: &'static str,
+    parent: TraceContext,
+    start: SystemTime,
+    entry: Option<Position>,
+}
+
+impl OpenSpan {
+    fn new(name: &'static str, parent: TraceContext, start: SystemTime) -> OpenSpan {
+        OpenSpan { name, parent, start, entry: None }
+    }
+
+    fn of_entry(self, entry: Position) -> OpenSpan {
+        OpenSpan { entry: Some(entry), ..self }
+    }
+
+    /// Another step of the same request.
+    fn next(self, name: &'static str, start: SystemTime) -> OpenSpan {
+        OpenSpan { name, start, ..self }
+    }
+
+    fn end(self, end: SystemTime) -> Span {
+        let OpenSpan { name, parent, start, entry } = self;
+        Span { name, parent, start, end, entry }
+    }
+}
+
+impl Tracer {
+    /// Notes a request, if the current task is traced.
+    pub fn submitted(tracer: &Mutex<Tracer>, call: CallId) {
+        let Some(trace) = Trace::current() else { return };
+        let now = SystemTime::now();
+        lock(&trace.times).0.get_or_insert(now);
+        lock(tracer).calls.insert(call, (trace, now));
+    }
+
+    /// Notes the traced writes in a frame of a peer.
+    pub fn received(&mut self, frame: &Frame, now: SystemTime) {
+        for TracedWrite { index, context } in &frame.traces {
+            match &frame.body {
+                FrameBody::Forward { request, .. } => {
+                    let span = OpenSpan::new("proposal", *context, now);
+                    remember(&mut self.forwarded, *request, span);
+                }
+                FrameBody::Raft(message) => {
+                    let Body::Append { entries, .. } = &message.body else { continue };
+                    let Ok(at) = entries.binary_search_by_key(index, |entry| entry.index) else {
+                        continue;
+                    };
+                    let entry = entries[at].position();
+                    let span = OpenSpan::new("commit", *context, now).of_entry(entry);
+                    remember(&mut self.entries, entry, span);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads the output of a run that took from `began` until `now`, and adds traces to its frames.
+    /// Returns the spans that have ended.
+    pub fn ran<R>(&mut self, began: SystemTime, now: SystemTime, out: &mut Output<R>) -> Vec<Span> {
+        let mut spans = Vec::new();
+        let forwarding = self.proposed(now, &out.apply, &mut spans);
+        self.appended(now, out, &mut spans);
+        for (_, frame) in &mut out.outgoing.frames {
+            self.add_traces(frame, &forwarding);
+        }
+        self.committed(now, &out.apply, &mut spans);
+        self.completed(began, now, &out.completions, &mut spans);
+        for answer in &out.outgoing.answers {
+            let Some((trace, start)) = self.calls.remove(&answer.call) else { continue };
+            lock(&trace.times).1 = Some(now);
+            let name = match answer.result {
+                Ok(Done::Written { .. }) => continue,
+                Ok(Done::Readable(_)) => "read index",
+                Ok(Done::Changed(_) | Done::Transferred(_)) => "change",
+                Err(_) => "failed",
+            };
+            spans.push(OpenSpan::new(name, trace.context, start).end(now));
+        }
+        spans
+    }
+
+    /// Finds the requests of this member's clients that became entries. Returns those that are
+    /// forwarded instead.
+    fn proposed(
+        &mut self,
+        now: SystemTime,
+        items: &[ApplyItem],
+        spans: &mut Vec<Span>,
+    ) -> BTreeMap<Ticket, OpenSpan> {
+        let mut forwarding = BTreeMap::new();
+        for item in items {
+            let (waiter, entry) = match item {
+                ApplyItem::AwaitPosition { position, waiter } => (waiter, Some(*position)),
+                ApplyItem::AwaitForwarded(waiter, _) => (waiter, None),
+                _ => continue,
+            };
+            let Some((trace, start)) = self.calls.get(&waiter.call) else { continue };
+            let open = |name| OpenSpan::new(name, trace.context, *start);
+            match entry {
+                Some(entry) => self.became_entry(open("proposal").of_entry(entry), now, spans),
+                None => drop(forwarding.insert(waiter.ticket, open("forward"))),
+            }
+        }
+        forwarding
+    }
+
+    /// Ends the span `proposal` or `forward`, and begins `commit`.
+    fn became_entry(&mut self, span: OpenSpan, now: SystemTime, spans: &mut Vec<Span>) {
+        let entry = span.entry.expect("the span has its entry");
+        spans.push(span.end(now));
+        remember(&mut self.entries, entry, span.next("commit", now));
+    }
+
+    /// Finds the traced entries among the writes to the log.
+    fn appended<R>(&mut self, now: SystemTime, out: &Output<R>, spans: &mut Vec<Span>) {
+        for write in &out.writes {
+            let WriteOp::Append(entries) = &write.op else { continue };
+            for entry in entries {
+                if let Some(span) = entry.request.and_then(|id| self.forwarded.remove(&id)) {
+                    self.became_entry(span.of_entry(entry.position()), now, spans);
+                }
+                if let Some(commit) = self.entries.get_mut(&entry.position()) {
+                    commit.start = now;
+                    self.unsynced.push_back((write.seq, commit.next("sync", now)));
+                }
+            }
+        }
+    }
+
+    fn add_traces(&mut self, frame: &mut Frame, forwarding: &BTreeMap<Ticket, OpenSpan>) {
+        match &frame.body {
+            FrameBody::Forward { request, .. } => {
+                let Some(span) = forwarding.get(&Ticket(request.counter)) else { return };
+                frame.traces.push(TracedWrite { index: Index::ZERO, context: span.parent });
+                remember(&mut self.forwarded, *request, *span);
+            }
+            FrameBody::Raft(message) => {
+                let Body::Append { entries, .. } = &message.body else { return };
+                frame.traces.extend(entries.iter().filter_map(|entry| {
+                    let context = self.entries.get(&entry.position())?.parent;
+                    Some(TracedWrite { index: entry.index, context })
+                }));
+            }
+            _ => {}
+        }
+    }
+
+    /// Finds the traced entries among those that are to be applied.
+    fn committed(&mut self, now: SystemTime, items: &[ApplyItem], spans: &mut Vec<Span>) {
+        for item in items {
+            let ApplyItem::Entries(entries) = item else { continue };
+            for entry in entries {
+                let Some(commit) = self.entries.get(&entry.position()) else { continue };
+                spans.push(commit.end(now));
+                self.unapplied.push_back((entry.index, commit.next("apply", now)));
+            }
+        }
+    }
+
+    /// Ends the spans `sync` and `apply` of what the run has completed.
+    fn completed(
+        &mut self,
+        began: SystemTime,
+        now: SystemTime,
+        events: &[Event],
+        spans: &mut Vec<Span>,
+    ) {
+        for event in events {
+            match event {
+                Event::Persisted(last) => {
+                    let count = self.unsynced.partition_point(|(write, _)| write <= last);
+                    let synced = self.unsynced.drain(..count);
+                    spans.extend(synced.map(|(_, span)| span.next("sync", began).end(now)));
+                }
+                Event::Applied(last) => {
+                    let count = self.unapplied.partition_point(|(index, _)| index <= last);
+                    spans.extend(self.unapplied.drain(..count).map(|(_, span)| span.end(now)));
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Adds a span, unless the key has one. If there are too many, the older half is forgotten.
+fn remember<K: Ord>(spans: &mut BTreeMap<K, OpenSpan>, key: K, span: OpenSpan) {
+    spans.entry(key).or_insert(span);
+    if spans.len() > MAX_REMEMBERED {
+        let mut starts: Vec<SystemTime> = spans.values().map(|span| span.start).collect();
+        let median = *starts.select_nth_unstable(MAX_REMEMBERED / 2).1;
+        spans.retain(|_, span| span.start > median);
+    }
+}
