@@ -18,10 +18,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_net::srv::{self, Domain};
 use raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
-use crate::args::{Globals, UnsupportedFlags};
+use crate::args::Globals;
 use crate::failure::{Exit, Failure};
 use crate::go::{format_duration, parse_bool, parse_duration, parse_flag_int};
 use crate::print::{Format, Output};
@@ -66,8 +67,8 @@ impl Settings {
     /// Determines the settings from the flags, the environment and the configuration file.
     ///
     /// # Errors
-    /// A flag requests something that this client does not support, or names an unknown output
-    /// format, or the configuration file is malformed.
+    /// A flag names an unknown output format or a domain without SRV records, or the configuration
+    /// file is malformed.
     pub fn resolve(globals: &Globals) -> Result<Settings, Failure> {
         Settings::resolve_in(globals, None, environment())
     }
@@ -121,10 +122,15 @@ impl Settings {
             Some(flag) => from.get_setting("cluster", &flag, parse_bool)?,
             None => None,
         };
-        // These two settings have no effect without a discovery domain. They are read so that their
-        // variables are not reported as unknown.
-        from.get_setting("insecure-discovery", &globals.ignored.insecure_discovery, parse_bool)?;
-        from.get_setting("discovery-srv-name", &globals.ignored.discovery_srv_name, parse_text)?;
+        let domain = from.get_setting("discovery-srv", &globals.discovery_srv, parse_text)?;
+        let suffix =
+            from.get_setting("discovery-srv-name", &globals.discovery_srv_name, parse_text)?;
+        let domain = domain
+            .filter(|name| !name.is_empty())
+            .map(|name| Domain { name, suffix: suffix.unwrap_or_default() });
+        let is_discovery_secure =
+            from.get_setting("insecure-discovery", &globals.insecure_discovery, parse_bool)?
+                == Some(false);
         let tls = TlsFlags {
             cacert: from.get_setting("cacert", &globals.cacert, parse_text)?.unwrap_or_default(),
             cert: from.get_setting("cert", &globals.cert, parse_text)?.unwrap_or_default(),
@@ -136,10 +142,13 @@ impl Settings {
                     parse_bool,
                 )?
                 .unwrap_or(false),
+            server_name: domain.clone().filter(|_| is_discovery_secure).map(|domain| domain.name),
             is_required: insecure_transport == Some(false),
         };
-        from.refuse_unsupported(&globals.unsupported)?;
         from.warn_of_unknown_variables();
+        let discovered = domain.map(|domain| discover(&domain, is_discovery_secure)).transpose()?;
+        // As in etcdctl, the given endpoints count only if no discovered one is left.
+        let endpoints = discovered.filter(|urls| !urls.is_empty()).or(endpoints);
 
         let settings = Settings {
             endpoints: endpoints
@@ -195,6 +204,8 @@ pub struct TlsFlags {
     pub key: String,
     /// Whether every server is accepted.
     pub skips_verification: bool,
+    /// The name that certificates must have, in place of the host of the endpoint.
+    pub server_name: Option<String>,
     /// Whether TLS is used even without the other flags.
     pub is_required: bool,
 }
@@ -219,16 +230,29 @@ impl TlsFlags {
             cert,
             trusted_ca_file: path(self.cacert),
             skips_server_verification: self.skips_verification,
+            server_name: self.server_name,
             ..TlsConfig::default()
         };
         Tls::load(config).map(Some).map_err(|error| invalid(error.to_string()))
     }
 }
 
-/// The failure for a request for discovery, which is not supported.
-fn unsupported(what: &str) -> Failure {
-    Failure::new(Exit::BadArguments, format!("{what} is not supported: kvctl has no discovery yet"))
-        .with_hint("use --endpoints")
+/// The endpoints that the SRV records of a domain name. If `is_secure`, only those with TLS.
+fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
+    let look_up = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| Failure::new(Exit::Error, error))?;
+        runtime.block_on(domain.look_up(srv::CLIENTS)).map_err(|error| {
+            Failure::new(Exit::Error, error).with_hint("check --discovery-srv, or use --endpoints")
+        })
+    };
+    // The caller's thread may have a runtime already, and cannot run a second one.
+    let found = std::thread::scope(|scope| scope.spawn(look_up).join());
+    let mut urls = found.expect("a lookup does not panic")?;
+    for url in urls.extract_if(.., |url| is_secure && url.starts_with("http://")) {
+        terminal::print_error(format_args!("ignoring discovered insecure endpoint {url:?}"));
+    }
+    Ok(urls)
 }
 
 /// Splits lists of endpoints at their commas.
@@ -340,27 +364,6 @@ impl Sources {
 
     fn get(&self, name: &str) -> Option<String> {
         self.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
-    }
-
-    /// Refuses flags, variables and lines of the file that request discovery.
-    ///
-    /// # Errors
-    /// One of them requests this.
-    pub fn refuse_unsupported(&self, flags: &UnsupportedFlags) -> Result<(), Failure> {
-        let (name, flag) = ("discovery-srv", &flags.discovery_srv);
-        if flag.is_some() {
-            return Err(unsupported(&format!("--{name}")));
-        }
-        for prefix in PREFIXES {
-            let variable = variable(prefix, name);
-            if self.get(&variable).is_some_and(|value| !value.is_empty()) {
-                return Err(unsupported(&variable));
-            }
-        }
-        if self.file.get(name).is_some_and(|value| !value.is_empty()) {
-            return Err(self.file.malformed(name, "discovery is not built yet"));
-        }
-        Ok(())
     }
 
     /// Reports the variables that are not known.
@@ -615,7 +618,6 @@ mod tests {
         let path = folder.path().join("kvctl/config.yaml");
         for (text, message) in [
             ("hex: true\ndial-timeout: soon\n", "config.yaml, line 2: dial-timeout: "),
-            ("discovery-srv: a\n", "config.yaml, line 1: discovery-srv: discovery is not"),
             ("hex: true\n\nendpont: a:1\n", "config.yaml, line 3: unknown key \"endpont\""),
         ] {
             std::fs::write(&path, text).expect("a file");
@@ -645,17 +647,6 @@ mod tests {
         assert_eq!(settings.keepalive_timeout, Duration::from_secs(5));
         assert_eq!((settings.max_request_bytes, settings.max_recv_bytes), (100, 200));
         assert_eq!(settings.user, Some(("root".to_owned(), "secret".to_owned())));
-    }
-
-    #[test]
-    fn unsupported_flags_are_refused() {
-        let failure = resolve(&Globals::default(), &[("ETCDCTL_DISCOVERY_SRV", "a")])
-            .expect_err("no discovery");
-        assert_eq!(failure.exit, Exit::BadArguments);
-        let unsupported = UnsupportedFlags { discovery_srv: Some("a".to_owned()) };
-        let failure =
-            resolve(&Globals { unsupported, ..Globals::default() }, &[]).expect_err("no discovery");
-        assert!(failure.message().starts_with("--discovery-srv is not supported"));
     }
 
     #[test]

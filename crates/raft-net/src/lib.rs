@@ -25,6 +25,8 @@ pub mod listener;
 mod members;
 #[cfg(feature = "grpc")]
 pub mod socket;
+#[cfg(feature = "srv")]
+pub mod srv;
 #[cfg(feature = "grpc")]
 pub mod tls;
 mod transport;

@@ -115,33 +115,17 @@ pub struct Globals {
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_transport: Option<bool>,
 
-    /// Flags of etcdctl that have no effect without discovery.
-    #[command(flatten)]
-    pub ignored: IgnoredFlags,
-
-    /// Flags of etcdctl that promise a protection which this client does not have.
-    #[command(flatten)]
-    pub unsupported: UnsupportedFlags,
-}
-
-/// Flags that are accepted, and ignored, because scripts use them.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct IgnoredFlags {
-    /// Whether discovery may name servers without TLS.
-    #[arg(long, global = true, hide = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub insecure_discovery: Option<bool>,
-
-    /// The service that discovery asks for.
-    #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
-    pub discovery_srv_name: Option<String>,
-}
-
-/// Flags that are known in order to be refused with a reason.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct UnsupportedFlags {
-    /// A domain whose records name the servers.
-    #[arg(short = 'd', long, global = true, hide = true, allow_hyphen_values = true)]
+    /// A domain whose SRV records name the endpoints, in place of --endpoints.
+    #[arg(short = 'd', long, global = true, value_name = "DOMAIN", allow_hyphen_values = true)]
     pub discovery_srv: Option<String>,
+
+    /// A suffix of the service in these records.
+    #[arg(long, global = true, value_name = "NAME", allow_hyphen_values = true)]
+    pub discovery_srv_name: Option<String>,
+
+    /// With false, only records with TLS count, and certificates must have the domain.
+    #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub insecure_discovery: Option<bool>,
 }
 
 /// The commands.

@@ -54,6 +54,7 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
         cert: args.dest_cert.clone(),
         key: args.dest_key.clone(),
         skips_verification: false,
+        server_name: None,
         is_required: !args.dest_insecure_transport,
     };
     let destination = Settings {

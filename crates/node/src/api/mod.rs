@@ -26,6 +26,7 @@
 //! | `pages` | health checks, version and metrics over HTTP |
 //! | `metrics` | the metrics, in the format of Prometheus |
 //! | `otlp` | traces and metrics for an OpenTelemetry collector |
+//! | `discovery` | a client of this API in another cluster, through which founders meet |
 //!
 //! Methods of etcd that are not implemented yet are answered with `Unimplemented`.
 
@@ -34,6 +35,7 @@ mod admission;
 mod auth;
 mod connection;
 mod convert;
+mod discovery;
 mod gateway;
 mod go_grpc;
 mod metrics;
@@ -61,6 +63,7 @@ use crate::Client;
 use crate::runtime::OwnedRuntime;
 
 pub use auth::{Jwt, JwtError};
+pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces};

@@ -22,7 +22,7 @@ use super::client::ClientLimits;
 use super::corruption::CorruptionChecks;
 use super::member::Founder;
 use super::space::{DiskReserve, DiskSpaceSource};
-use super::{Node, member};
+use super::{Node, folder, force_new_cluster, member};
 use crate::driver::{DriverLimits, OpenError};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
 
@@ -52,6 +52,7 @@ pub struct Settings {
     pub data_dir: PathBuf,
     pub token: String,
     pub founders: Vec<Founder>,
+    pub stores_founder_names: bool,
     pub advertised: Vec<String>,
     /// With `None`, TLS is required if the node has certificates for peers.
     pub listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
@@ -204,6 +205,7 @@ impl<S> NodeBuilder<S> {
             data_dir: PathBuf::from("default.balsa"),
             token: "etcd-cluster".to_owned(),
             founders: Vec::new(),
+            stores_founder_names: true,
             advertised: Vec::new(),
             listen_peer: Vec::new(),
             peer_options: Options::default(),
@@ -267,6 +269,15 @@ impl<S> NodeBuilder<S> {
             builder.founder(name, [member::peer_url(address)])
         };
         members.into_iter().fold(self, add_founder)
+    }
+
+    /// Leaves the names of the founders out of the first membership, for founders that know only
+    /// each other's URLs. All of them must begin with the same membership, so all must call this.
+    /// The names in the list then only say which founder this node is. Members of the key-value
+    /// store publish their names when the cluster runs.
+    pub fn unnamed_founders(mut self) -> Self {
+        self.common.stores_founder_names = false;
+        self
     }
 
     /// The peer URLs of this node, if they are configured apart from the list of founders. The node
@@ -435,7 +446,7 @@ impl<S> NodeBuilder<S> {
     /// The initial position and membership for the log and the state of a new cluster. Call it
     /// after the founders and the cluster token are set.
     pub fn bootstrap(&self) -> SnapshotMeta {
-        member::bootstrap(&self.common.all_founders(), &self.common.token)
+        self.common.bootstrap()
     }
 }
 
@@ -510,6 +521,18 @@ impl NodeBuilder {
         self
     }
 
+    /// Whether the data folder is empty, so that a start needs the list of founders.
+    ///
+    /// # Errors
+    ///
+    /// If the folder cannot be read, or the node may not start with an empty one.
+    pub fn needs_founders(&self) -> Result<bool, StartError> {
+        super::check_no_etcd_data(&self.common, &self.special)?;
+        let is_new = self.common.is_new()?;
+        force_new_cluster::check_folder(&self.common, is_new)?;
+        Ok(is_new)
+    }
+
     /// Starts the node. On return it runs, but there may be no leader yet;
     /// [`Client::ready`](crate::Client::ready) waits for that.
     ///
@@ -529,6 +552,24 @@ impl Settings {
         }
         let peer_urls = vec!["http://localhost:2380".to_owned()];
         vec![Founder { name: self.name.clone(), peer_urls }]
+    }
+
+    /// The initial position and membership of a new cluster.
+    pub fn bootstrap(&self) -> SnapshotMeta {
+        let mut founders = self.all_founders();
+        if !self.stores_founder_names {
+            founders.iter_mut().for_each(|founder| founder.name.clear());
+        }
+        member::bootstrap(&founders, &self.token)
+    }
+
+    /// Whether the node has no log yet.
+    pub fn is_new(&self) -> Result<bool, StorageError> {
+        Ok(match self.log {
+            LogLocation::Folder => folder::identify(&self.data_dir)?.is_none(),
+            LogLocation::Memory => true,
+            LogLocation::Custom(_) => false,
+        })
     }
 
     /// Checks that this node has certificates, if it needs them to reach a founder.

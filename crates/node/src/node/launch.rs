@@ -77,11 +77,7 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
     settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
-    let is_new = match settings.log {
-        LogLocation::Folder => folder::identify(&settings.data_dir)?.is_none(),
-        LogLocation::Memory => true,
-        LogLocation::Custom(_) => false,
-    };
+    let is_new = settings.is_new()?;
     force_new_cluster::check_folder(&settings, is_new)?;
     let (owner, others) = match is_new && settings.joins {
         true => {
@@ -373,7 +369,7 @@ fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartErro
 
 /// The ids and the members of a new cluster with these settings.
 pub fn founding_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
-    let bootstrap = member::bootstrap(&settings.founders, &settings.token);
+    let bootstrap = settings.bootstrap();
     let ids = bootstrap.membership.members.keys().copied();
     if bootstrap.membership.members.len() != settings.founders.len() {
         let text = "two members of the initial cluster have the same peer URLs";

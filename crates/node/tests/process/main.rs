@@ -22,6 +22,7 @@ mod compaction;
 #[cfg(feature = "rocksdb")]
 mod corruption;
 mod crashes;
+mod discovery;
 mod disks;
 mod durability;
 mod efficiency;

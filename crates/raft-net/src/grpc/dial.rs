@@ -225,6 +225,25 @@ impl Call<'_> {
     }
 }
 
+/// Connects to the client port of a server. Of the options, only the certificates and the time
+/// limits for the connection and the handshake count.
+///
+/// # Errors
+///
+/// [`DialError::ConnectionRefused`] and [`DialError::Unreachable`].
+pub async fn connect_as_client(
+    address: &PeerAddress,
+    options: &Options,
+) -> Result<Channel, DialError> {
+    // The connector ignores this URL. The server sees the origin, and a proxy may route by it.
+    let mut endpoint = Endpoint::from_static("http://localhost");
+    if let (Address::Tcp { .. }, Ok(origin)) = (&address.address, address.url().parse()) {
+        endpoint = endpoint.origin(origin);
+    }
+    let connector = Connector { address: address.clone(), options: options.clone() };
+    endpoint.connect_with_connector(connector).await.map_err(|error| why_unreachable(&error))
+}
+
 pub(super) async fn connect(
     address: &PeerAddress,
     options: &Options,

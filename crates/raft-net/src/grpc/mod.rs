@@ -59,7 +59,7 @@ use crate::tls::Tls;
 use crate::transport::{Peer, Transport};
 
 pub use counters::PeerCounts;
-pub use dial::DialError;
+pub use dial::{DialError, connect_as_client};
 pub use member_calls::{
     ChangeCall, ClusterMembers, LostDataFolder, ask_about_lost_data_folder, ask_change, ask_hash,
     ask_members,

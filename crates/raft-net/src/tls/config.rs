@@ -42,6 +42,8 @@ pub struct TlsConfig {
     /// Whether every server is accepted. Then TLS only protects against attackers who cannot
     /// redirect the connection.
     pub skips_server_verification: bool,
+    /// The name that the certificate of each server must have, in place of the server's host.
+    pub server_name: Option<String>,
     /// The oldest allowed version.
     pub min_version: Option<TlsVersion>,
     /// The newest allowed version.

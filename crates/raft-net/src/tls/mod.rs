@@ -109,7 +109,8 @@ impl Tls {
     }
 
     /// Does the handshake as a client, without a time limit. `host` is the name or the IP address
-    /// that the server's certificate must have. `protocol` is `h2` or `http/1.1`.
+    /// that the server's certificate must have, unless [`TlsConfig::server_name`] is set.
+    /// `protocol` is `h2` or `http/1.1`.
     ///
     /// # Errors
     ///
@@ -121,6 +122,7 @@ impl Tls {
         host: &str,
         protocol: &str,
     ) -> io::Result<ClientStream> {
+        let host = self.0.config.server_name.as_deref().unwrap_or(host);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.0.loaded.borrow().client));
         let connecting = connector.with_alpn(vec![protocol.into()]).connect(name, socket);

@@ -7,6 +7,7 @@
 //! ```
 
 mod dev;
+mod discovery;
 mod flags;
 mod help;
 mod ignored;

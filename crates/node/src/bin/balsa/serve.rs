@@ -20,7 +20,7 @@ use raft_core::StopReason;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::flags::{ClusterState, Settings, Sockets};
-use crate::{EXIT_FAILURE, help, ignored};
+use crate::{EXIT_FAILURE, discovery, help, ignored};
 
 /// The log message when the node serves reads and writes.
 pub const READY: &str = "ready to serve client requests";
@@ -46,6 +46,8 @@ enum RunError {
     #[error("traces cannot be sent: {0}")]
     Traces(String),
     #[error(transparent)]
+    Discovery(#[from] discovery::Error),
+    #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
     Serve(#[from] ServeError),
@@ -68,9 +70,16 @@ pub fn run(settings: Settings) -> ExitCode {
     }
 }
 
-async fn serve(settings: Settings) -> Result<ExitCode, RunError> {
+async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     raise_file_limit();
+    tokio::select! {
+        found = discovery::find_founders(&mut settings) => found?,
+        why = stop.requested() => {
+            tracing::info!(why, "stopped during discovery");
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
     let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
         .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
     let (client_tls, peer_tls) = (client_tls?, peer_tls?);
@@ -207,6 +216,9 @@ async fn start(
     }
     for founder in &settings.founders {
         builder = builder.founder(&founder.name, &founder.peer_urls);
+    }
+    if settings.discovery.is_some() {
+        builder = builder.unnamed_founders();
     }
     if settings.cluster_state == ClusterState::Existing {
         builder = builder.join_existing();

@@ -10,15 +10,14 @@ use std::path::Path;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::FlagError;
-use super::table::{FLAGS, Kind, NO_DISCOVERY, find};
+use super::table::{FLAGS, Kind, find};
 
 /// The sections for TLS, each with the name of its port.
 const SECTIONS: [(&str, &str); 2] =
     [("client-transport-security", "client"), ("peer-transport-security", "peer")];
 
-/// Keys with which etcd finds its cluster. They are not implemented, and must not be ignored: the
-/// node would found another cluster.
-const DISCOVERY_KEYS: [&str; 2] = ["discovery", "discovery-config"];
+/// The section for a discovery service.
+const DISCOVERY_SECTION: &str = "discovery-config";
 
 /// The flags in a file.
 type Flags = BTreeMap<&'static str, String>;
@@ -54,10 +53,9 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
                     return Err(format!("{key}: the key {inner} is not known"));
                 }
             }
+        } else if key == DISCOVERY_SECTION {
+            add_discovery(&key, value, &mut flags, warnings)?;
         } else if !add(&key, &value, &mut flags)? && value.is_set() {
-            if DISCOVERY_KEYS.contains(&key.as_str()) {
-                return Err(format!("{key}: {NO_DISCOVERY}"));
-            }
             warnings.push(format!("the key {key} is not known and has no effect"));
         }
     }
@@ -84,6 +82,33 @@ fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
         flags.insert(flag.name, text);
     }
     Ok(true)
+}
+
+/// Adds the flags in the section for a discovery service, or in a section within it.
+fn add_discovery(
+    section: &str,
+    value: Yaml,
+    flags: &mut Flags,
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    let keys = value.keys().ok_or_else(|| format!("{section} must hold keys with values"))?;
+    for (key, value) in last_of_each(keys, warnings) {
+        let name = match (section, key.as_str()) {
+            (DISCOVERY_SECTION, "client") | ("client", "secure" | "auth") => {
+                add_discovery(&key, value, flags, warnings)?;
+                continue;
+            }
+            ("auth", "username") => "user",
+            // This is the token of a login, not that of the cluster.
+            ("auth", "token") => "auth-token",
+            (_, name) => name,
+        };
+        // With a mistyped key, the node could found another cluster.
+        if !add(&format!("discovery-{name}"), &value, flags)? && value.is_set() {
+            return Err(format!("{DISCOVERY_SECTION}: the key {key} is not known"));
+        }
+    }
+    Ok(())
 }
 
 fn last_of_each(keys: Vec<(String, Yaml)>, warnings: &mut Vec<String>) -> Vec<(String, Yaml)> {
@@ -261,6 +286,29 @@ peer-transport-security:
     }
 
     #[test]
+    fn the_section_for_discovery_has_the_keys_of_etcd() {
+        let text = "\
+discovery-config:
+  token: t
+  client:
+    endpoints: [a:1, b:1]
+    dial-timeout: 1000
+    secure: {cacert: c, insecure-transport: false}
+    auth: {username: u, password: p}
+";
+        let expected = flags(&[
+            ("discovery-token", "t"),
+            ("discovery-endpoints", "a:1,b:1"),
+            ("discovery-dial-timeout", "1000ns"),
+            ("discovery-cacert", "c"),
+            ("discovery-insecure-transport", "false"),
+            ("discovery-user", "u"),
+            ("discovery-password", "p"),
+        ]);
+        assert_eq!(parsed(text), (expected, vec![]));
+    }
+
+    #[test]
     fn booleans_have_the_words_of_yaml() {
         let text = "\
 name: no
@@ -322,8 +370,8 @@ peer-transport-security:
             ("name: {a: b}", "name: the value must be a text"),
             ("client-transport-security: a", "must hold keys with values"),
             ("client-transport-security: {ca-file: a}", "the key ca-file is not known"),
-            ("discovery: http://a/b", "discovery is not built"),
-            ("discovery-config: {discovery-endpoints: [a]}", "discovery is not built"),
+            ("discovery-config: {endpoint: a}", "the key endpoint is not known"),
+            ("discovery-config: {client: {auth: {token: a}}}", "the key token is not known"),
             ("a: [", ""),
         ] {
             let refused = parsed(text).0.expect_err(text);

@@ -8,6 +8,7 @@
 //! refused, so that nobody relies on it.
 
 mod dev;
+mod discovery;
 mod file;
 mod settings;
 pub mod table;
@@ -20,6 +21,7 @@ use std::path::Path;
 use table::{EXPERIMENTAL, Flag, Kind};
 
 pub use dev::DevSettings;
+pub use discovery::Discovery;
 pub use settings::{ClusterState, Founder, LogFormat, Settings, Sockets, founders};
 pub use values::Values;
 

@@ -12,6 +12,7 @@ use balsa::{
 };
 
 use super::FlagError;
+use super::discovery::Discovery;
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};
 
@@ -53,6 +54,8 @@ pub struct Settings {
     pub advertised: Vec<String>,
     /// All founding members, with this one.
     pub founders: Vec<Founder>,
+    /// Where the other founders are found. Until then, `founders` has only this member.
+    pub discovery: Option<Discovery>,
     /// The token that distinguishes clusters with the same addresses.
     pub token: String,
     /// Which of the flags that only a new cluster uses are set.
@@ -178,6 +181,7 @@ impl Settings {
             "" => (format!("{name}.balsa"), Some(PathBuf::from(format!("{name}.etcd")))),
             folder => (folder.to_owned(), None),
         };
+        let discovery = Discovery::read(values)?;
         Ok(Settings {
             data_dir: PathBuf::from(data_dir),
             etcd_data_dir,
@@ -189,7 +193,11 @@ impl Settings {
             peer_tls: tls::PEER.read(values)?,
             client_urls: client_urls(values)?,
             advertised: advertised.iter().map(Url::to_string).collect(),
-            founders: founders(values, &name, &advertised)?,
+            founders: match discovery {
+                Some(_) => vec![Founder::new(name.clone(), &advertised)],
+                None => founders(values, &name, &advertised)?,
+            },
+            discovery,
             token: values.text("initial-cluster-token").to_owned(),
             given: NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect(),
             cluster_state: values.choose(

@@ -44,8 +44,9 @@ pub enum Role {
 use Kind::{Bool, Number, Text, Time};
 use Role::{Ignored, Implemented, Missing, NoEffect};
 
-/// The error for flags with which a node would find its cluster by itself.
-pub const NO_DISCOVERY: &str = "discovery is not built; name the members with --initial-cluster";
+/// The error for the URL of v2 discovery. If it were ignored, the node would found another cluster.
+const NO_V2_DISCOVERY: &str =
+    "v2 discovery is removed, as in etcd 3.7; use --discovery-endpoints and --discovery-token";
 
 /// A flag with any role.
 pub const fn flag(name: &'static str, kind: Kind, default: &'static str, role: Role) -> Flag {
@@ -179,22 +180,23 @@ pub const FLAGS: &[Flag] = &[
     ),
     implemented("max-learners", Number, "1", "how many members without a vote there may be"),
     flag("snapshot-catchup-entries", Number, "5000", NoEffect),
-    flag("discovery-endpoints", Text, "", Missing(NO_DISCOVERY)),
-    flag("discovery-token", Text, "", Missing(NO_DISCOVERY)),
-    flag("discovery-srv", Text, "", Missing(NO_DISCOVERY)),
-    flag("discovery-srv-name", Text, "", NoEffect),
-    flag("discovery-fallback", Text, "exit", NoEffect),
-    flag("discovery-user", Text, "", NoEffect),
-    flag("discovery-password", Text, "", NoEffect),
-    flag("discovery-cert", Text, "", NoEffect),
-    flag("discovery-key", Text, "", NoEffect),
-    flag("discovery-cacert", Text, "", NoEffect),
-    flag("discovery-dial-timeout", Time, "2s", NoEffect),
-    flag("discovery-request-timeout", Time, "5s", NoEffect),
+    implemented("discovery-srv", Text, "", "a domain whose SRV records name the members"),
+    implemented("discovery-srv-name", Text, "", "a suffix of the service in these records"),
+    implemented("discovery-endpoints", Text, "", "another cluster, through which founders meet"),
+    implemented("discovery-token", Text, "", "the name of the new cluster there"),
+    implemented("discovery-user", Text, "", "a user there: NAME or NAME:PASSWORD"),
+    implemented("discovery-password", Text, "", "its password"),
+    implemented("discovery-cert", Text, "", "a certificate for --discovery-endpoints"),
+    implemented("discovery-key", Text, "", "its private key"),
+    implemented("discovery-cacert", Text, "", "the CAs of --discovery-endpoints"),
+    implemented("discovery-insecure-transport", Bool, "true", "false: TLS without a scheme too"),
+    implemented("discovery-insecure-skip-tls-verify", Bool, "false", "accept every certificate"),
+    implemented("discovery-dial-timeout", Time, "2s", "time to connect to --discovery-endpoints"),
+    implemented("discovery-request-timeout", Time, "5s", "time for a request to them"),
     flag("discovery-keepalive-time", Time, "2s", NoEffect),
     flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
-    flag("discovery-insecure-transport", Bool, "true", NoEffect),
-    flag("discovery-insecure-skip-tls-verify", Bool, "false", NoEffect),
+    flag("discovery-fallback", Text, "exit", NoEffect),
+    flag("discovery", Text, "", Missing(NO_V2_DISCOVERY)),
     // Protection.
     implemented("cert-file", Text, "", "the certificate for https URLs of clients, in PEM"),
     implemented("key-file", Text, "", "its private key"),

@@ -106,6 +106,7 @@ impl PortFlags {
             checks_client_address: skips_address_check.transpose()? == Some(false),
             is_symmetric: self.port == PEER.port,
             skips_server_verification: is_self_signed,
+            server_name: None,
             min_version,
             max_version,
             cipher_suites: list(values, "cipher-suites"),
@@ -143,6 +144,15 @@ impl PortFlags {
 }
 
 impl PortTls {
+    /// For servers that the SRV records of a domain name. A forged record could name any host with
+    /// a certificate from the system's CAs. So without other CAs, as in etcd, the certificates must
+    /// have the domain.
+    pub fn expect_domain(&mut self, domain: &str) {
+        if self.config.trusted_ca_file.is_none() {
+            self.config.server_name = Some(domain.to_owned());
+        }
+    }
+
     /// Reads the certificates, or makes them in the data folder.
     pub fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
         let (port, mut config) = (self.port, self.config.clone());
@@ -219,7 +229,7 @@ fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>),
     Err(FlagError::Invalid(why.to_owned()))
 }
 
-fn cert_files(
+pub fn cert_files(
     values: &Values,
     [cert, key]: [&'static str; 2],
 ) -> Result<Option<CertFiles>, FlagError> {
@@ -230,7 +240,7 @@ fn cert_files(
     }
 }
 
-fn path(values: &Values, name: &'static str) -> Option<PathBuf> {
+pub fn path(values: &Values, name: &'static str) -> Option<PathBuf> {
     Some(values.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 

@@ -1,0 +1,164 @@
+//! Finds the other members by DNS or through a discovery service, in place of `--initial-cluster`.
+//!
+//! This is done only for an empty data folder, so a restart needs neither of them. The result is a
+//! list of founders, and the start goes on as if the flags had named them. Only their URLs count:
+//! each member publishes its own name when the cluster runs.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use balsa::api::DiscoveryError;
+use balsa::{Node, StartError, Tls, TlsError};
+use raft_net::PeerAddress;
+use raft_net::srv::{self, LookupError};
+use tokio::net::lookup_host;
+
+use crate::flags::{ClusterState, Discovery, Founder, Settings};
+
+/// Why the members were not found.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("error querying DNS SRV records: {0}")]
+    Lookup(#[from] LookupError),
+    #[error(
+        "cannot find local etcd member {name:?} in SRV records: exactly one of them must lead to \
+         --initial-advertise-peer-urls {advertised}, with the same scheme; they name {found}"
+    )]
+    NotInRecords { name: String, advertised: String, found: String },
+    #[error(transparent)]
+    Service(#[from] DiscoveryError),
+    #[error(
+        "discovery URL should not be set when joining existing initial cluster: use the \
+         --initial-cluster that `kvctl member add` printed"
+    )]
+    Joins,
+    #[error("discovery cluster has duplicate url {0}: correct the members, and use a new token")]
+    DuplicateUrl(String),
+}
+
+/// Puts the members that discovery finds into the settings, if the node needs them.
+pub async fn find_founders(settings: &mut Settings) -> Result<(), Error> {
+    let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
+    if !needs_founders(settings)? {
+        tracing::info!("discovery is skipped: the data folder knows the members");
+        return Ok(());
+    }
+    let (own, others) = match discovery {
+        Discovery::Srv(domain) => {
+            let mut urls = domain.look_up(srv::PEERS).await?;
+            let own = take_own(&mut urls, &settings.name, &settings.advertised).await?;
+            if let Some(tls) = &mut settings.peer_tls {
+                tls.expect_domain(&domain.name);
+            }
+            // The record may have another name for the advertised address. That is no reason for
+            // the warning that the flag is ignored.
+            settings.given.remove("initial-advertise-peer-urls");
+            (vec![own], urls.into_iter().map(|url| vec![url]).collect())
+        }
+        Discovery::Service(..) if settings.cluster_state == ClusterState::Existing => {
+            return Err(Error::Joins);
+        }
+        Discovery::Service(service, tls) => {
+            let has_tls = service.endpoints.iter().any(PeerAddress::is_tls);
+            let tls = has_tls.then(|| Tls::load(*tls)).transpose()?;
+            let others = service.join(tls, &settings.name, &settings.advertised).await?;
+            settings.token = service.token;
+            settings.given.remove("initial-cluster-token");
+            (settings.advertised.clone(), others)
+        }
+    };
+    let mut seen = BTreeSet::new();
+    if let Some(url) = others.iter().flatten().chain(&own).find(|url| !seen.insert(*url)) {
+        return Err(Error::DuplicateUrl(url.clone()));
+    }
+    tracing::info!(own = own.join(","), ?others, "discovery found the members");
+    // These names only tell the others from this member. They are not stored.
+    let other = |peer_urls: Vec<String>| Founder { name: peer_urls.join(","), peer_urls };
+    settings.founders = others.into_iter().map(other).collect();
+    settings.founders.push(Founder { name: settings.name.clone(), peer_urls: own });
+    Ok(())
+}
+
+/// Whether the data folder is empty. A node that may not start with it is refused here, before it
+/// takes a place among the founders or waits for them.
+fn needs_founders(settings: &Settings) -> Result<bool, StartError> {
+    let mut builder = Node::builder().data_dir(&settings.data_dir);
+    if let Some(folder) = &settings.etcd_data_dir {
+        builder = builder.etcd_data_dir(folder);
+    }
+    if settings.cluster_state == ClusterState::Existing {
+        builder = builder.join_existing();
+    }
+    if settings.force_new_cluster {
+        builder = builder.force_new_cluster();
+    }
+    builder.needs_founders()
+}
+
+/// Removes the URL of this member from those of the records, and returns it.
+///
+/// The other members take each record for one member. If this one took two for itself, or left out
+/// one that it cannot resolve yet, it would found another cluster than they do.
+async fn take_own(
+    urls: &mut Vec<String>,
+    name: &str,
+    advertised: &[String],
+) -> Result<String, Error> {
+    let mut own_addresses = BTreeSet::new();
+    for url in advertised {
+        own_addresses.extend(addresses(url).await);
+    }
+    let mut own = Vec::new();
+    for (at, url) in urls.iter().enumerate() {
+        if advertised.contains(url) || !addresses(url).await.is_disjoint(&own_addresses) {
+            own.push(at);
+        }
+    }
+    let is_tls = |url: &String| url.starts_with("https:");
+    match own[..] {
+        [at] if advertised.iter().any(|url| is_tls(url) == is_tls(&urls[at])) => {
+            Ok(urls.remove(at))
+        }
+        _ => Err(Error::NotInRecords {
+            name: name.to_owned(),
+            advertised: advertised.join(","),
+            found: urls.join(","),
+        }),
+    }
+}
+
+/// The addresses that a URL leads to; none if its host is not known.
+async fn addresses(url: &str) -> BTreeSet<SocketAddr> {
+    let host = url.split_once("://").map_or(url, |(_, host)| host);
+    lookup_host(host).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The URL of this member, and the number of the others.
+    async fn own_among(records: &str, advertised: &str) -> Option<(String, usize)> {
+        let mut urls = records.split(' ').map(str::to_owned).collect();
+        let own = take_own(&mut urls, "n", &[advertised.to_owned()]).await.ok()?;
+        Some((own, urls.len()))
+    }
+
+    #[tokio::test]
+    async fn exactly_one_record_leads_to_the_advertised_address() {
+        let advertised = "http://127.0.0.1:1";
+        let found = own_among("http://localhost:2 http://localhost:1", advertised).await;
+        assert_eq!(found, Some(("http://localhost:1".to_owned(), 1)));
+        for records in [
+            "http://127.0.0.1:2 http://127.0.0.2:1",
+            "https://127.0.0.1:1",
+            "http://127.0.0.1:1 http://localhost:1",
+        ] {
+            assert_eq!(own_among(records, advertised).await, None, "{records}");
+        }
+    }
+}

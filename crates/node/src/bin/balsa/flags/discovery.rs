@@ -1,0 +1,146 @@
+//! The flags with which a node finds the other members by itself.
+
+use balsa::TlsConfig;
+use balsa::api::DiscoveryService;
+use raft_net::PeerAddress;
+use raft_net::srv::Domain;
+
+use super::FlagError;
+use super::tls::{cert_files, path};
+use super::values::Values;
+
+/// The flags that say who the members are. Only one of them may be set.
+const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
+
+/// Where a node with an empty data folder finds the other members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Discovery {
+    /// In the SRV records of a domain.
+    Srv(Domain),
+    /// In another cluster, with the settings for its endpoints that use TLS.
+    Service(DiscoveryService, Box<TlsConfig>),
+}
+
+impl Discovery {
+    /// Reads and checks the flags. `None` without discovery. The errors have etcd's texts.
+    pub fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
+        let is_set = |name| !values.text(name).is_empty();
+        let why = if SOURCES.into_iter().filter(|name| is_set(*name)).count() > 1 {
+            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
+             \"discovery-endpoints\" or \"discovery-srv\""
+        } else if is_set("discovery-token") != is_set("discovery-endpoints") {
+            "both --discovery-token and --discovery-endpoints must be set"
+        } else if is_set("discovery-endpoints") {
+            return service(values).map(Some);
+        } else {
+            let name = values.text("discovery-srv").to_owned();
+            let suffix = values.text("discovery-srv-name").to_owned();
+            return Ok(is_set("discovery-srv").then_some(Discovery::Srv(Domain { name, suffix })));
+        };
+        Err(FlagError::Invalid(why.to_owned()))
+    }
+}
+
+fn service(values: &Values) -> Result<Discovery, FlagError> {
+    let tls = TlsConfig {
+        cert: cert_files(values, ["discovery-cert", "discovery-key"])?,
+        trusted_ca_file: path(values, "discovery-cacert"),
+        skips_server_verification: values.switch("discovery-insecure-skip-tls-verify")?,
+        ..TlsConfig::default()
+    };
+    // As in etcd, an endpoint without a scheme uses TLS if any flag asks for it.
+    let is_tls = tls != TlsConfig::default() || !values.switch("discovery-insecure-transport")?;
+    let scheme = if is_tls { "https://" } else { "http://" };
+    let text = values.text("discovery-endpoints");
+    let invalid = |why| FlagError::invalid("discovery-endpoints", text, why);
+    let parse = |endpoint: &str| {
+        if endpoint.is_empty() {
+            return Err(invalid("it must not contain empty endpoints".to_owned()));
+        }
+        let scheme = if endpoint.contains("://") { "" } else { scheme };
+        let address = format!("{scheme}{endpoint}").parse::<PeerAddress>();
+        address.map_err(|error| invalid(format!("{endpoint}: {}", error.why)))
+    };
+    let user = match (values.text("discovery-user"), values.text("discovery-password")) {
+        ("", _) => None,
+        (user, "") => user.split_once(':'),
+        both => Some(both),
+    };
+    let limit = |name| match values.time(name)? {
+        time if time.is_zero() => Err(FlagError::invalid(name, "0", "it must be greater than 0")),
+        time => Ok(time),
+    };
+    let service = DiscoveryService {
+        endpoints: text.split(',').map(str::trim).map(parse).collect::<Result<_, _>>()?,
+        token: values.text("discovery-token").to_owned(),
+        user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
+        dial_timeout: limit("discovery-dial-timeout")?,
+        request_timeout: limit("discovery-request-timeout")?,
+    };
+    Ok(Discovery::Service(service, Box::new(tls)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Task, read};
+    use super::*;
+
+    fn discovery(line: &str) -> Result<Option<Discovery>, FlagError> {
+        match read(line.split(' ').map(str::to_owned), [])? {
+            Task::Serve(settings, _) => Ok(settings.discovery),
+            other => panic!("it should serve: {other:?}"),
+        }
+    }
+
+    fn service(flags: &str) -> DiscoveryService {
+        match discovery(&format!("--discovery-token=t --discovery-endpoints={flags}")) {
+            Ok(Some(Discovery::Service(service, _))) => service,
+            other => panic!("{flags}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_domain_needs_no_name_of_the_member() {
+        let line =
+            "--discovery-srv=a --discovery-srv-name=b --initial-advertise-peer-urls=http://c:1";
+        let domain = Domain { name: "a".to_owned(), suffix: "b".to_owned() };
+        assert_eq!(discovery(line), Ok(Some(Discovery::Srv(domain))));
+        assert_eq!(discovery("--discovery-srv-name=b"), Ok(None));
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_uses_tls_if_a_flag_asks_for_it() {
+        for (flags, expected) in [
+            ("a:1,https://b:1", ["http://a:1", "https://b:1"]),
+            ("a:1,http://b:1 --discovery-cacert=c", ["https://a:1", "http://b:1"]),
+            ("a:1,b:1 --discovery-insecure-transport=false", ["https://a:1", "https://b:1"]),
+        ] {
+            let urls: Vec<_> = service(flags).endpoints.iter().map(PeerAddress::url).collect();
+            assert_eq!(urls, expected, "{flags}");
+        }
+    }
+
+    #[test]
+    fn the_password_is_part_of_the_user_or_separate() {
+        let expected = Some(("u".to_owned(), "p".to_owned()));
+        assert_eq!(service("a:1 --discovery-user=u:p").user, expected);
+        assert_eq!(service("a:1 --discovery-user=u --discovery-password=p").user, expected);
+    }
+
+    #[test]
+    fn flags_that_contradict_each_other_are_refused() {
+        for (line, why) in [
+            ("--discovery-srv=a --initial-cluster=default=http://a:1", "multiple discovery"),
+            ("--discovery-srv=a --discovery-endpoints=a:1", "multiple discovery"),
+            ("--discovery-token=t", "both --discovery-token and"),
+            ("--discovery-endpoints=a:1", "both --discovery-token and"),
+            ("--discovery-token=t --discovery-endpoints=a:1,", "empty endpoints"),
+            ("--discovery-token=t --discovery-endpoints=a", "the port is missing"),
+            ("--discovery-token=t --discovery-endpoints=a:1 --discovery-key=k", "both be set"),
+            ("--discovery=https://discovery.etcd.io/a", "use --discovery-endpoints"),
+        ] {
+            let refused = discovery(line).expect_err(line).to_string();
+            assert!(refused.contains(why), "{line}: {refused}");
+        }
+    }
+}

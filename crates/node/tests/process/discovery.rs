@@ -1,0 +1,269 @@
+//! Tests of members that find each other by SRV records, or through a discovery service.
+//!
+//! The tests of SRV records run a name server. Each program gets a mount namespace in which
+//! `/etc/resolv.conf` names that server, so these tests must run as root.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use bench::client::Connection;
+use bench::process::loopback;
+use proto::etcdserverpb::{PutRequest, RangeRequest};
+use tokio::net::UdpSocket;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::backups::succeed;
+use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
+
+/// The domain of the name server. All hosts in it have the address of the cluster.
+const DOMAIN: &str = "balsa.test";
+/// The keys of the token `t` in a discovery service.
+const REGISTRY: &str = "/_etcd/registry/t";
+/// The types of DNS records.
+const A: u16 = 1;
+const SRV: u16 = 33;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_them() {
+    let flags = ["--initial-cluster=", "--discovery-srv", DOMAIN, "--discovery-srv-name=x"];
+    let mut cluster = TestCluster::unstarted(3, &flags, &[]);
+    let dns = NameServer::start(&cluster).await;
+    (0..3).for_each(|node| dns.serve(&mut cluster, node));
+    expect_refusal(&mut cluster, 0, "_etcd-server-x._tcp.balsa.test: no SRV records");
+    (1..3).for_each(|node| dns.add("_etcd-server-x", node, peer_port(node)));
+    expect_refusal(&mut cluster, 0, "cannot find local etcd member");
+
+    dns.add("_etcd-server-x", 0, peer_port(0));
+    cluster.start_all().await;
+    expect_one_cluster(&mut cluster, 3).await;
+    assert!(!cluster.log(0).contains("a flag is ignored"), "{}", cluster.log(0));
+
+    let url = format!("http://n4.{DOMAIN}:{}", peer_port(3));
+    // This is refused until the leader is connected to all members.
+    let added = cluster.until("a new learner", STEP_TIMEOUT, async |cluster| {
+        cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.map(Some)
+    });
+    added.await.expect("it is added");
+    dns.add("_etcd-server-x", 3, peer_port(3));
+    let joined = cluster.join(&[0, 1, 2]);
+    dns.serve(&mut cluster, joined);
+    // A joining node asks any member, and exits if none of them has applied the change.
+    let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
+    assert_eq!(known.len(), 4);
+    cluster.process(joined).start().expect("the node starts");
+    expect_one_cluster(&mut cluster, 4).await;
+
+    // The members still need the addresses of the hosts.
+    dns.records.lock().expect("no panic").clear();
+    cluster.kill().expect("all nodes can be killed");
+    cluster.start().expect("the nodes start");
+    expect_one_cluster(&mut cluster, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kvctl_finds_its_endpoints_by_srv_records() {
+    let cluster = TestCluster::start(1, &[]).await;
+    let dns = NameServer::start(&cluster).await;
+    let kvctl = Path::new(env!("CARGO_BIN_EXE_balsa")).with_file_name("kvctl");
+    assert!(kvctl.exists(), "kvctl is missing: run `make build` first");
+    let expect = |flags: &str, code: i32, text: &str| {
+        let mut command = Command::new("unshare");
+        command.args(dns.unshare_args(&kvctl)).args(["-d", DOMAIN, "put", "k", "v"]);
+        let output = command.args(flags.split_whitespace()).output().expect("unshare is there");
+        let printed =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.code() == Some(code) && printed.contains(text), "{flags}: {printed}");
+    };
+    expect("", 1, "dns lookup errors");
+    dns.add("_etcd-client", 0, 2379);
+    expect("--endpoints=127.0.0.1:1", 0, "OK");
+    expect("--discovery-srv-name=x", 1, "_etcd-client-x._tcp.balsa.test");
+    let flags = format!("--insecure-discovery=false --endpoints=http://{}", cluster.endpoints()[0]);
+    expect(&flags, 0, "ignoring discovered insecure endpoint \"http://n1.balsa.test:2379\"");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
+    let endpoint = format!("{}:2379", loopback());
+    // Nothing listens at the first endpoint.
+    let endpoints = format!("--discovery-endpoints=127.0.0.1:1,{endpoint}");
+    let flags = ["--initial-cluster=", "--discovery-token=t", &endpoints];
+    let mut cluster = TestCluster::unstarted(4, &flags, &[]);
+
+    // A node waits for the service, and then for the others. A signal stops it in both cases.
+    expect_stop_at(&mut cluster, 0, "retry connecting to discovery service").await;
+    let service = SingleNode::start(&balsa(), &endpoint).await;
+    expect_refusal(&mut cluster, 0, "size key not found");
+    put_size(&endpoint, "three").await;
+    expect_refusal(&mut cluster, 0, "size key is bad");
+    put_size(&endpoint, "3").await;
+    expect_stop_at(&mut cluster, 0, "waiting for peers from discovery service").await;
+
+    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
+    expect_one_cluster(&mut cluster, 3).await;
+    let key = format!("{REGISTRY}/members/{:x}", cluster.id(0).await).into();
+    let read = RangeRequest { key, ..RangeRequest::default() };
+    let found = Connection::new(&endpoint).range(read, CALL_TIMEOUT).await.expect("it answers");
+    let values: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.value)).collect();
+    assert_eq!(values, [format!("n1={}", cluster.peer_url(0))], "the key is that of etcd");
+
+    expect_refusal(&mut cluster, 3, "cluster is full");
+    cluster.add_flags(3, "--initial-cluster-state=existing");
+    expect_refusal(&mut cluster, 3, "should not be set when joining");
+
+    drop(service);
+    cluster.kill().expect("all nodes can be killed");
+    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
+    expect_one_cluster(&mut cluster, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
+    let endpoint = format!("{}:2379", loopback());
+    let endpoints = format!("--discovery-endpoints=http://{endpoint}");
+    let flags = ["--initial-cluster=", "--discovery-token=t", &endpoints, "--discovery-user=root"];
+    let mut cluster = TestCluster::unstarted(1, &flags, &[]);
+    let _service = SingleNode::start(&etcd_tools().join("etcd"), &endpoint).await;
+    put_size(&endpoint, "1").await;
+    let etcdctl = format!("etcdctl --endpoints {endpoint}");
+    succeed(cluster.folder(), &format!("{etcdctl} user add root:pw; {etcdctl} auth enable"));
+
+    cluster.add_flags(0, "--discovery-password=wrong");
+    expect_refusal(&mut cluster, 0, "the login is refused");
+    cluster.add_flags(0, "--discovery-password=pw");
+    cluster.start_all().await;
+}
+
+/// Starts a node, which must exit with this error.
+fn expect_refusal(cluster: &mut TestCluster, node: usize, why: &str) {
+    cluster.process(node).start().expect("the node starts");
+    let status = cluster.process(node).wait(STEP_TIMEOUT).expect("the node ends");
+    let log = cluster.log(node);
+    assert!(status.code() == Some(1) && log.contains(why), "{status}, expected {why:?}:\n{log}");
+}
+
+/// Starts a node, and stops it when it has logged this text.
+async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
+    cluster.process(node).start().expect("the node starts");
+    cluster.wait_for_log(node, &[text]).await;
+    let status = cluster.process(node).stop(STEP_TIMEOUT).expect("the node stops");
+    assert!(status.success(), "{status} after {text:?}");
+}
+
+/// Waits until the first three nodes list `count` members with their own names, and checks that
+/// they are one cluster.
+async fn expect_one_cluster(cluster: &mut TestCluster, count: usize) {
+    let expected: BTreeSet<String> = (1..=count).map(|number| format!("n{number}")).collect();
+    for node in 0..3 {
+        let what = format!("the members {expected:?} in the list of node {}", node + 1);
+        let listed = cluster.until(&what, STEP_TIMEOUT, async |cluster| {
+            let members = cluster.connection(node).members(CALL_TIMEOUT).await?;
+            let names: BTreeSet<String> = members.into_iter().map(|member| member.name).collect();
+            Ok((names == expected).then_some(()))
+        });
+        listed.await.expect("all members publish their names");
+        assert_eq!(cluster.cluster_id(node).await, cluster.cluster_id(0).await);
+    }
+}
+
+async fn put_size(endpoint: &str, size: &'static str) {
+    let key = format!("{REGISTRY}/_config/size").into();
+    let put = PutRequest { key, value: size.into(), ..PutRequest::default() };
+    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("the size is stored");
+}
+
+fn peer_port(node: usize) -> u16 {
+    2380 + 10 * node as u16
+}
+
+/// An SRV record: its name, its host and its port.
+type Record = (String, String, u16);
+
+/// A name server at the address of a cluster. It ends when it is dropped.
+struct NameServer {
+    records: Arc<Mutex<Vec<Record>>>,
+    resolv_conf: PathBuf,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl NameServer {
+    async fn start(cluster: &TestCluster) -> NameServer {
+        let ip: Ipv4Addr = cluster.ip().parse().expect("an address");
+        let socket = UdpSocket::bind((ip, 53)).await;
+        let socket = socket.expect("this test listens on port 53, and must run as root");
+        let resolv_conf = cluster.folder().join("resolv.conf");
+        fs::write(&resolv_conf, format!("nameserver {ip}\n")).expect("a file");
+        let records: Arc<Mutex<Vec<Record>>> = Arc::default();
+        let served = Arc::clone(&records);
+        let task = tokio::spawn(async move {
+            let mut query = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut query).await {
+                let answer = answer(&query[..length], ip, &served.lock().expect("no panic"));
+                // The program that asked may have ended.
+                let _ = socket.send_to(&answer, from).await;
+            }
+        });
+        NameServer { records, resolv_conf, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Adds a record for a port of a node.
+    fn add(&self, service: &str, node: usize, port: u16) {
+        let record = (format!("{service}._tcp.{DOMAIN}"), format!("n{}.{DOMAIN}", node + 1), port);
+        self.records.lock().expect("no panic").push(record);
+    }
+
+    /// Lets a node use this server from its next start.
+    fn serve(&self, cluster: &mut TestCluster, node: usize) {
+        let spec = cluster.process(node).spec_mut();
+        spec.args = [self.unshare_args(&spec.program), spec.args.clone()].concat();
+        spec.program = "unshare".into();
+    }
+
+    /// The arguments with which `unshare` runs a program that uses this server.
+    fn unshare_args(&self, program: &Path) -> Vec<OsString> {
+        let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
+        let words = ["--mount", "sh", "-c", script].map(OsString::from);
+        words.into_iter().chain([self.resolv_conf.clone().into(), program.into()]).collect()
+    }
+}
+
+/// The answer to a query with one question (RFC 1035, section 4.1).
+fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
+    const HEADER_BYTES: usize = 12;
+    let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
+    while query[at] != 0 {
+        let end = at + 1 + usize::from(query[at]);
+        labels.push(String::from_utf8_lossy(&query[at + 1..end]).to_lowercase());
+        at = end;
+    }
+    let (name, kind) = (labels.join("."), u16::from_be_bytes([query[at + 1], query[at + 2]]));
+    let srv_data = |(_, host, port): &Record| {
+        // The priority and the weight are 0.
+        let mut data = [[0; 2], [0; 2], port.to_be_bytes()].concat();
+        for label in host.split('.').chain([""]) {
+            data.push(label.len() as u8);
+            data.extend(label.bytes());
+        }
+        data
+    };
+    let found: Vec<Vec<u8>> = match kind {
+        A if name.ends_with(DOMAIN) => vec![ip.octets().to_vec()],
+        SRV => records.iter().filter(|record| record.0 == name).map(srv_data).collect(),
+        _ => Vec::new(),
+    };
+    // The id, the flags of an authoritative answer without an error, and the four counts.
+    let id = u16::from_be_bytes([query[0], query[1]]);
+    let mut answer = [id, 0x8580, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
+    answer.extend(&query[HEADER_BYTES..at + 5]);
+    for data in found {
+        // A pointer to the question's name, the type, the class, no time to live, and the length.
+        answer.extend([0xc00c, kind, 1, 0, 0, data.len() as u16].map(u16::to_be_bytes).concat());
+        answer.extend(data);
+    }
+    answer
+}

@@ -1,0 +1,129 @@
+//! Finds members by the SRV records of DNS, under the names that etcd uses.
+//!
+//! ```text
+//!   _etcd-server-ssl._tcp.example.com  SRV 0 0 2380 a.example.com  ─▶  https://a.example.com:2380
+//!   _etcd-server._tcp.example.com      SRV 0 0 2380 b.example.com  ─▶  http://b.example.com:2380
+//! ```
+//!
+//! The name servers and the search domains are those in `/etc/resolv.conf`.
+
+use std::time::Duration;
+
+use hickory_resolver::TokioResolver;
+use hickory_resolver::proto::rr::{RData, Record};
+use tokio::time::timeout;
+
+/// The service whose records name the peer ports.
+pub const PEERS: &str = "etcd-server";
+/// The service whose records name the client ports.
+pub const CLIENTS: &str = "etcd-client";
+
+/// The time limit for the records of one name, with all name servers and retries.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Where the records of a cluster are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Domain {
+    /// The domain, such as `example.com`.
+    pub name: String,
+    /// Distinguishes the clusters of one domain. It is appended to the service, unless it is empty.
+    pub suffix: String,
+}
+
+/// No records were found. The text has each name that was looked up, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("dns lookup errors: {0}")]
+pub struct LookupError(String);
+
+impl Domain {
+    /// The URLs that the records of a service name: first those with TLS, then the others, each by
+    /// their priority. Host names are in lower case and have no final dot.
+    ///
+    /// # Errors
+    ///
+    /// If there is no URL. As in etcd, it is enough that one of the two lookups succeeds.
+    pub async fn look_up(&self, service: &str) -> Result<Vec<String>, LookupError> {
+        let resolver = TokioResolver::builder_tokio()
+            .and_then(|builder| builder.build())
+            .map_err(|error| LookupError(format!("/etc/resolv.conf: {error}")))?;
+        let [secure, plain] = self.record_names(service);
+        let found =
+            tokio::join!(look_up(&resolver, &secure, "https"), look_up(&resolver, &plain, "http"));
+        match found {
+            (Err(one), Err(other)) => {
+                Err(LookupError(format!("{secure}: {one}; {plain}: {other}")))
+            }
+            (secure, plain) => Ok([secure, plain].into_iter().flatten().flatten().collect()),
+        }
+    }
+
+    /// The names of the records with TLS and without.
+    fn record_names(&self, service: &str) -> [String; 2] {
+        let Domain { name, suffix } = self;
+        let dash = if suffix.is_empty() { "" } else { "-" };
+        ["-ssl", ""].map(|ssl| format!("_{service}{ssl}{dash}{suffix}._tcp.{name}"))
+    }
+}
+
+async fn look_up(
+    resolver: &TokioResolver,
+    name: &str,
+    scheme: &str,
+) -> Result<Vec<String>, String> {
+    let urls = match timeout(LOOKUP_TIMEOUT, resolver.srv_lookup(name)).await {
+        Ok(Ok(found)) => urls(found.answers(), scheme),
+        Ok(Err(error)) if error.is_no_records_found() => Vec::new(),
+        Ok(Err(error)) => return Err(error.to_string()),
+        Err(_) => return Err(format!("no answer within {LOOKUP_TIMEOUT:?}")),
+    };
+    if urls.is_empty() { Err("no SRV records".to_owned()) } else { Ok(urls) }
+}
+
+fn urls(records: &[Record], scheme: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for record in records {
+        // The target `.` says that the service is not offered (RFC 2782).
+        if let RData::SRV(srv) = &record.data
+            && !srv.target.is_root()
+        {
+            // Ids are computed from the URLs, and name servers may change the case of letters.
+            let host = srv.target.to_ascii().to_ascii_lowercase();
+            let url = format!("{scheme}://{}:{}", host.trim_end_matches('.'), srv.port);
+            found.push((srv.priority, url));
+        }
+    }
+    found.sort();
+    let mut urls = Vec::new();
+    for (_, url) in found {
+        if !urls.contains(&url) {
+            urls.push(url);
+        }
+    }
+    urls
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_resolver::proto::rr::Name;
+    use hickory_resolver::proto::rr::rdata::SRV;
+
+    use super::*;
+
+    #[test]
+    fn records_have_the_names_of_etcd() {
+        let domain = |suffix: &str| Domain { name: "a.b".to_owned(), suffix: suffix.to_owned() };
+        let expected = ["_etcd-server-ssl._tcp.a.b", "_etcd-server._tcp.a.b"];
+        assert_eq!(domain("").record_names(PEERS), expected);
+        let expected = ["_etcd-client-ssl-x._tcp.a.b", "_etcd-client-x._tcp.a.b"];
+        assert_eq!(domain("x").record_names(CLIENTS), expected);
+    }
+
+    #[test]
+    fn records_become_urls_in_the_order_of_their_priority() {
+        let records = [(2, "a.x."), (1, "B.x."), (0, "."), (3, "b.x.")].map(|(priority, host)| {
+            let srv = SRV::new(priority, 0, 7, Name::from_ascii(host).expect("a name"));
+            Record::from_rdata(Name::root(), 0, RData::SRV(srv))
+        });
+        assert_eq!(urls(&records, "http"), ["http://b.x:7", "http://a.x:7"]);
+    }
+}
