@@ -8,14 +8,16 @@ use std::process::Command;
 
 use raft_net::FORMAT_VERSION;
 
+use super::broken_streams::write_large_values;
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools, previous_balsa};
 use super::installations::INSTALLED;
 
 /// This folder.
 const HERE: &str = "tests/process/upgrades";
 const CLIENTS: usize = 12;
-/// The writes that a member misses while it is down. With so many, it needs a snapshot.
-const MISSED_WRITES: usize = 3_000;
+/// A member misses this many values of 1 MiB while it is down, and then this many small writes. So it
+/// needs a snapshot.
+const MISSED: (usize, usize) = (5, 2_000);
 const SNAPSHOT_COUNT: [&str; 2] = ["--snapshot-count", "500"];
 /// The new members trace each write, so that the old ones get frames with a field that they do not
 /// know. There is no collector.
@@ -113,7 +115,8 @@ async fn replace(
     let (term, failed) = (cluster.term().await, load.failed());
     let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("the node stops");
     assert!(ended.success(), "{ended}");
-    load.wait_for_more_writes(MISSED_WRITES).await;
+    write_large_values(cluster, cluster.others(node)[0], MISSED.0).await;
+    load.wait_for_more_writes(MISSED.1).await;
 
     let spec = cluster.process(node).spec_mut();
     spec.program.clone_from(&to.program);
