@@ -1,4 +1,4 @@
-# Three members, Prometheus and Grafana on one machine. See docs/deploy.md.
+# Three members, Prometheus, Jaeger and Grafana on one machine. See docs/deploy.md.
 # Nothing here has TLS or passwords, so the ports are published on 127.0.0.1 only.
 name: balsa
 
@@ -17,6 +17,11 @@ x-member: &member
     ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_METRICS: extensive
+    ETCD_ENABLE_DISTRIBUTED_TRACING: "true"
+    ETCD_DISTRIBUTED_TRACING_ADDRESS: jaeger:4317
+    ETCD_DISTRIBUTED_TRACING_SERVICE_NAME: balsa
+    # Per million, so one call in ten. A busy cluster needs far fewer.
+    ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE: ${SAMPLING_RATE:-100000}
 
 services:
   n1:
@@ -43,6 +48,14 @@ services:
       - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
       - ./monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
 
+  # An OpenTelemetry Collector with pages for traces. It keeps the last 100,000 in memory.
+  jaeger:
+    image: ${JAEGER_IMAGE:-jaegertracing/jaeger:2.12.0}
+    restart: unless-stopped
+    ports: [127.0.0.1:16686:16686]
+    environment:
+      JAEGER_LISTEN_HOST: 0.0.0.0
+
   grafana:
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     restart: unless-stopped
@@ -52,7 +65,7 @@ services:
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboard.json
     volumes:
       - ./monitoring/dashboard.json:/etc/grafana/dashboard.json:ro
-      - ./monitoring/datasource.yaml:/etc/grafana/provisioning/datasources/prometheus.yaml:ro
+      - ./monitoring/datasource.yaml:/etc/grafana/provisioning/datasources/balsa.yaml:ro
 
 volumes:
   n1:

@@ -6,3 +6,7 @@ datasources:
     url: http://prometheus:9090
     isDefault: true
     jsonData: {timeInterval: 5s}
+  - name: Jaeger
+    type: jaeger
+    access: proxy
+    url: http://jaeger:16686
