@@ -41,7 +41,8 @@ impl Domain {
     ///
     /// # Errors
     ///
-    /// If there is no URL. As in etcd, it is enough that one of the two lookups succeeds.
+    /// If there is no URL. For [`PEERS`] also if one of the two lookups fails: with a part of the
+    /// members, a node would found another cluster than they do.
     pub async fn look_up(&self, service: &str) -> Result<Vec<String>, LookupError> {
         let resolver = TokioResolver::builder_tokio()
             .and_then(|builder| builder.build())
@@ -49,12 +50,21 @@ impl Domain {
         let [secure, plain] = self.record_names(service);
         let found =
             tokio::join!(look_up(&resolver, &secure, "https"), look_up(&resolver, &plain, "http"));
-        match found {
-            (Err(one), Err(other)) => {
-                Err(LookupError(format!("{secure}: {one}; {plain}: {other}")))
+        let (mut urls, mut reasons, mut has_failed) = (Vec::new(), Vec::new(), false);
+        for (name, found) in [(secure, found.0), (plain, found.1)] {
+            match found {
+                Ok(found) if found.is_empty() => reasons.push(format!("{name}: no SRV records")),
+                Ok(found) => urls.extend(found),
+                Err(error) => {
+                    has_failed = true;
+                    reasons.push(format!("{name}: {error}"));
+                }
             }
-            (secure, plain) => Ok([secure, plain].into_iter().flatten().flatten().collect()),
         }
+        if urls.is_empty() || (has_failed && service == PEERS) {
+            return Err(LookupError(reasons.join("; ")));
+        }
+        Ok(urls)
     }
 
     /// The names of the records with TLS and without.
@@ -70,13 +80,12 @@ async fn look_up(
     name: &str,
     scheme: &str,
 ) -> Result<Vec<String>, String> {
-    let urls = match timeout(LOOKUP_TIMEOUT, resolver.srv_lookup(name)).await {
-        Ok(Ok(found)) => urls(found.answers(), scheme),
-        Ok(Err(error)) if error.is_no_records_found() => Vec::new(),
-        Ok(Err(error)) => return Err(error.to_string()),
-        Err(_) => return Err(format!("no answer within {LOOKUP_TIMEOUT:?}")),
-    };
-    if urls.is_empty() { Err("no SRV records".to_owned()) } else { Ok(urls) }
+    match timeout(LOOKUP_TIMEOUT, resolver.srv_lookup(name)).await {
+        Ok(Ok(found)) => Ok(urls(found.answers(), scheme)),
+        Ok(Err(error)) if error.is_no_records_found() => Ok(Vec::new()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("no answer within {LOOKUP_TIMEOUT:?}")),
+    }
 }
 
 fn urls(records: &[Record], scheme: &str) -> Vec<String> {

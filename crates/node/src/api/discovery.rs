@@ -62,6 +62,25 @@ pub enum DiscoveryError {
          start it without the flags for discovery"
     )]
     Full(usize),
+    /// The only founder was registered before this start.
+    #[error(
+        "discovery: this member has founded a cluster with this token before, but its data folder \
+         is empty. It would found a second one with the same id. To join the first, add the member \
+         again (kvctl member add). For a new cluster, use a new token"
+    )]
+    FoundedBefore,
+    /// Two registrations have the name of one member.
+    #[error(
+        "discovery: the member {name} is registered with other peer URLs, at {key}. Give each \
+         member its own name. If those URLs are wrong and no cluster was founded, delete that key. \
+         Or use a new token for all members"
+    )]
+    DuplicateName {
+        /// The name.
+        name: String,
+        /// The key of the other registration.
+        key: String,
+    },
     /// The service does not accept the user.
     #[error("discovery: the login is refused: {0}")]
     Login(String),
@@ -70,7 +89,7 @@ pub enum DiscoveryError {
 impl DiscoveryService {
     /// Registers a member, and waits for all founders. Returns the peer URLs of each of the others,
     /// as they registered them. While the service cannot be used, this is logged and tried again,
-    /// without a limit. A member may register again, as after a restart.
+    /// without a limit. A member that has other founders may register again, as after a restart.
     ///
     /// # Errors
     ///
@@ -85,9 +104,10 @@ impl DiscoveryService {
         let options =
             Options { tls, connect_timeout: limit, handshake_timeout: limit, ..Options::default() };
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut has_sent_own = false;
         loop {
             for endpoint in &self.endpoints {
-                match self.join_at(endpoint, &options, name, peer_urls).await {
+                match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
                     Ok(others) => return Ok(others),
                     Err(Failure::Final(error)) => return Err(error),
                     Err(Failure::Passing(error)) => {
@@ -106,6 +126,7 @@ impl DiscoveryService {
         options: &Options,
         name: &str,
         peer_urls: &[String],
+        has_sent_own: &mut bool,
     ) -> Result<Vec<Vec<String>>, Failure> {
         let channel = connect_as_client(endpoint, options).await.map_err(passing)?;
         let mut session = Session { channel, token: None, limit: self.request_timeout };
@@ -121,8 +142,14 @@ impl DiscoveryService {
         let mut logged = None;
         loop {
             let registered = session.range(&members, &members_end).await?;
+            check_name(&registered, name, &own_key)?;
             let (has_own, others) = founders(registered, size, &own_key)?;
+            // With more founders, the others refuse a member that has lost its data folder.
+            if has_own && size == 1 && !*has_sent_own {
+                return Err(DiscoveryError::FoundedBefore.into());
+            }
             if !has_own {
+                *has_sent_own = true;
                 let urls: Vec<_> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
                 session.put(&own_key, urls.join(",")).await?;
             }
@@ -222,6 +249,20 @@ fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> 
     size.filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(key))
 }
 
+/// Refuses a name that was registered earlier with other URLs. A member whose URL was corrected
+/// would otherwise be two founders, of which one never runs.
+fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
+    let prefix = format!("{name}=");
+    let namesakes = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
+    match namesakes.min_by_key(|member| member.create_revision) {
+        Some(first) if first.key != own_key.as_bytes() => Err(DiscoveryError::DuplicateName {
+            name: name.to_owned(),
+            key: String::from_utf8_lossy(&first.key).into_owned(),
+        }),
+        _ => Ok(()),
+    }
+}
+
 /// Whether this member is among the first `size` that have registered, and the URLs of the others
 /// among them. As in etcd, a value that is not of the form `name=url` does not count.
 fn founders(
@@ -261,6 +302,15 @@ mod tests {
         }
         let missing = DiscoveryError::SizeNotFound("k".to_owned());
         assert_eq!(parse_size(&[], "k".to_owned()), Err(missing));
+    }
+
+    #[test]
+    fn a_name_is_registered_once() {
+        let registered = [entry("typo", "n1=http://a:2390", 5)];
+        let refused = DiscoveryError::DuplicateName { name: "n1".into(), key: "typo".into() };
+        assert_eq!(check_name(&registered, "n1", "corrected"), Err(refused));
+        assert_eq!(check_name(&registered, "n1", "typo"), Ok(()), "it may register again");
+        assert_eq!(check_name(&registered, "n", "other"), Ok(()));
     }
 
     #[test]

@@ -73,7 +73,7 @@ pub struct StateFound {
 
 /// Identifies the data folder, asks the peers about this node, and opens log and snapshots.
 pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened, StartError> {
-    let own = settings.find_own_founder()?;
+    let mut own = settings.find_own_founder()?;
     settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
@@ -122,6 +122,19 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
         folder::use_restored(&settings.data_dir)?;
     }
     let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
+    let first_membership = log.recovered().log.membership();
+    if is_unused
+        && !settings.stores_founder_names
+        && first_membership.members.contains_key(&owner.node)
+    {
+        // Discovery runs only for an empty folder. Its result is needed until there is a cluster.
+        let named = |(id, Founder { peer_urls, .. }): (NodeId, Founder)| {
+            let name = if id == owner.node { own.name.clone() } else { peer_urls.join(",") };
+            Founder { name, peer_urls }
+        };
+        settings.founders = member::members(first_membership).into_iter().map(named).collect();
+        own = settings.find_own_founder()?;
+    }
     if is_unused && !is_new && join::is_folder_abandoned(&runtime, &settings, &own, &identity).await
     {
         // The folder has no entries, and belongs to a cluster that was never founded or to a
@@ -417,6 +430,8 @@ fn log_what_was_found(
     let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
+        format_version = raft_net::FORMAT_VERSION,
+        max_format_version = settings.peer_options.format_version,
         name = settings.name,
         member = format!("{:x}", identity.node),
         cluster = format!("{:x}", identity.cluster),

@@ -27,6 +27,8 @@ const REGISTRY: &str = "/_etcd/registry/t";
 /// The types of DNS records.
 const A: u16 = 1;
 const SRV: u16 = 33;
+/// The name server answers with SERVFAIL for a name whose record has this port.
+const FAILS: u16 = 0;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_them() {
@@ -39,6 +41,9 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     expect_refusal(&mut cluster, 0, "cannot find local etcd member");
 
     dns.add("_etcd-server-x", 0, peer_port(0));
+    dns.add("_etcd-server-ssl-x", 0, FAILS);
+    expect_refusal(&mut cluster, 0, "_etcd-server-ssl-x._tcp.balsa.test: ");
+    dns.records.lock().expect("no panic").pop();
     cluster.start_all().await;
     expect_one_cluster(&mut cluster, 3).await;
     assert!(!cluster.log(0).contains("a flag is ignored"), "{}", cluster.log(0));
@@ -55,6 +60,13 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     // A joining node asks any member, and exits if none of them has applied the change.
     let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
     assert_eq!(known.len(), 4);
+    // It is first started as a founder by mistake, while no member can tell it so.
+    (0..3).for_each(|node| cluster.kill_node(node));
+    cluster.add_flags(joined, "--initial-cluster-state=new");
+    expect_stop_at(&mut cluster, joined, "node opened").await;
+    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
+    cluster.ready(STEP_TIMEOUT).await.expect("the three serve");
+    cluster.add_flags(joined, "--initial-cluster-state=existing");
     cluster.process(joined).start().expect("the node starts");
     expect_one_cluster(&mut cluster, 4).await;
 
@@ -137,6 +149,11 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     expect_refusal(&mut cluster, 0, "the login is refused");
     cluster.add_flags(0, "--discovery-password=pw");
     cluster.start_all().await;
+
+    // The cluster may have grown, and nobody else would notice a second one.
+    cluster.kill_node(0);
+    fs::remove_dir_all(cluster.folder().join("n1")).expect("it can be removed");
+    expect_refusal(&mut cluster, 0, "has founded a cluster with this token before");
 }
 
 /// Starts a node, which must exit with this error.
@@ -256,9 +273,11 @@ fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
         SRV => records.iter().filter(|record| record.0 == name).map(srv_data).collect(),
         _ => Vec::new(),
     };
-    // The id, the flags of an authoritative answer without an error, and the four counts.
+    let fails = records.iter().any(|record| record.0 == name && record.2 == FAILS);
+    let (flags, found) = if fails { (0x8582, Vec::new()) } else { (0x8580, found) };
+    // The id, the flags of an authoritative answer, and the four counts.
     let id = u16::from_be_bytes([query[0], query[1]]);
-    let mut answer = [id, 0x8580, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
+    let mut answer = [id, flags, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
     answer.extend(&query[HEADER_BYTES..at + 5]);
     for data in found {
         // A pointer to the question's name, the type, the class, no time to live, and the length.

@@ -43,6 +43,11 @@ pub enum Error {
 /// Puts the members that discovery finds into the settings, if the node needs them.
 pub async fn find_founders(settings: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
+    if let Discovery::Srv(_) = discovery {
+        // The record may have another name for the advertised address. That is no reason for the
+        // warning that the flag is ignored.
+        settings.given.remove("initial-advertise-peer-urls");
+    }
     if !needs_founders(settings)? {
         tracing::info!("discovery is skipped: the data folder knows the members");
         return Ok(());
@@ -54,9 +59,9 @@ pub async fn find_founders(settings: &mut Settings) -> Result<(), Error> {
             if let Some(tls) = &mut settings.peer_tls {
                 tls.expect_domain(&domain.name);
             }
-            // The record may have another name for the advertised address. That is no reason for
-            // the warning that the flag is ignored.
-            settings.given.remove("initial-advertise-peer-urls");
+            if urls.is_empty() && settings.cluster_state == ClusterState::New {
+                tracing::warn!("the SRV records name only this member: it founds a cluster alone");
+            }
             (vec![own], urls.into_iter().map(|url| vec![url]).collect())
         }
         Discovery::Service(..) if settings.cluster_state == ClusterState::Existing => {

@@ -58,7 +58,12 @@ enum RunError {
 pub fn run(settings: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
-        Ok(runtime) => runtime.block_on(serve(settings)),
+        Ok(runtime) => {
+            let ended = runtime.block_on(serve(settings));
+            // A lookup of a name cannot be cancelled, and must not delay the exit.
+            runtime.shutdown_background();
+            ended
+        }
         Err(error) => Err(RunError::Runtime(error)),
     };
     match ended {
