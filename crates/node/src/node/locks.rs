@@ -25,6 +25,7 @@ use super::client::{Client, Consistency};
 use super::error::Error;
 use super::leases::HeldLease;
 use super::watch::Watch;
+use crate::replica::Trace;
 
 /// A lock, or the leadership after an election, for as long as this value exists.
 ///
@@ -171,7 +172,7 @@ impl Client {
         };
         let client = self.clone();
         // If the caller is gone, the result is dropped, and the key is deleted.
-        let created = self.inner.runtime.spawn(async move {
+        let created = self.inner.runtime.spawn(Trace::continue_in(async move {
             let answer = client.txn(request, Consistency::Linearizable).await?;
             let revision = answer.revision;
             let existing = found(answer);
@@ -182,7 +183,7 @@ impl Client {
                 lock_key,
                 existing,
             ))
-        });
+        }));
         let (mut delete_on_drop, lock_key, existing) =
             created.await.unwrap_or(Err(Error::Stopped))?;
         if existing.is_some_and(|kv| kv.value != value) {

@@ -31,7 +31,7 @@ use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
 use crate::driver::queues::{ApplyItem, Output};
-use crate::driver::request::{CallId, Done};
+use crate::driver::request::{CallId, Done, RequestError};
 
 /// How many traced entries are remembered, and as many forwarded writes. Above that the oldest are
 /// forgotten, and their traces lack spans.
@@ -55,6 +55,8 @@ pub struct Span {
     pub end: SystemTime,
     /// The entry, if the request has one.
     pub entry: Option<Position>,
+    /// The error of the span `failed`.
+    pub error: Option<RequestError>,
 }
 
 /// The trace of a client's call, which makes one or more requests to the replica.
@@ -138,7 +140,7 @@ impl OpenSpan {
 
     fn end(self, end: SystemTime) -> Span {
         let OpenSpan { name, parent, start, entry } = self;
-        Span { name, parent, start, end, entry }
+        Span { name, parent, start, end, entry, error: None }
     }
 }
 
@@ -193,7 +195,8 @@ impl Tracer {
                 Ok(Done::Changed(_) | Done::Transferred(_)) => "change",
                 Err(_) => "failed",
             };
-            spans.push(OpenSpan::new(name, trace.context, start).end(now));
+            let error = answer.result.as_ref().err().copied();
+            spans.push(Span { error, ..OpenSpan::new(name, trace.context, start).end(now) });
         }
         spans
     }

@@ -4,6 +4,7 @@
 //! A counter becomes a cumulative sum; gauges and histograms stay what they are.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,9 +17,10 @@ use opentelemetry_proto::tonic::metrics::v1::{
     ResourceMetrics, ScopeMetrics, Sum, number_data_point,
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, timeout};
+use tonic::Status;
 
-use super::{Collector, FailureLog};
+use super::{Collector, EXPORT_TIMEOUT, FailureLog};
 use crate::Client;
 use crate::api::Metrics;
 
@@ -45,11 +47,16 @@ pub async fn push_metrics(
         let (resource, scope_metrics) = (Some(resource.clone()), vec![metrics]);
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
-        let error = match service.export(ExportMetricsServiceRequest { resource_metrics }).await {
+        let export = service.export(ExportMetricsServiceRequest { resource_metrics });
+        let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+        let error = match timeout(EXPORT_TIMEOUT, export).await.unwrap_or_else(late) {
             Ok(answer) => (answer.into_inner().partial_success)
                 .filter(|partial| partial.rejected_data_points > 0)
                 .map(|partial| partial.error_message),
-            Err(status) => Some(status.message().to_owned()),
+            Err(status) => {
+                let causes = std::iter::successors(status.source(), |cause| (*cause).source());
+                Some(causes.last().map_or(status.message().to_owned(), ToString::to_string))
+            }
         };
         failures.record(error);
     }

@@ -29,6 +29,12 @@ pub use traces::Traces;
 
 /// How long the collector may take to accept a connection, or to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an export may take as a whole, with its retries. [`TIMEOUT`] covers only the headers of
+/// an answer.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A connection with open exports is pinged after this time without data, and closed if that has no
+/// answer either.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A collector, and the names under which it gets the data of this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +51,7 @@ impl Collector {
     /// A connection that is made when it is first used, and again when it breaks.
     fn connect(&self) -> Channel {
         let endpoint = Endpoint::from(self.address.0.clone());
+        let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
         endpoint.connect_timeout(TIMEOUT).timeout(TIMEOUT).connect_lazy()
     }
 

@@ -17,16 +17,18 @@ use opentelemetry::trace::{
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::WithTonicConfig as _;
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracer, SdkTracerProvider, SpanData,
     SpanExporter,
 };
 use raft_net::TraceContext;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use super::{Collector, FailureLog};
+use super::{Collector, EXPORT_TIMEOUT, FailureLog};
 use crate::replica::{Span, Trace};
 
 /// How many spans may wait for the collector. Further ones are dropped.
@@ -64,6 +66,7 @@ impl Traces {
         let sent = Arc::default();
         let exporter = Exporter {
             otlp: otlp.map_err(|error| error.to_string())?,
+            runtime: Handle::current(),
             sent: Arc::clone(&sent),
             failures: FailureLog::new("traces", collector),
         };
@@ -77,6 +80,7 @@ impl Traces {
             .with_sampler(Sampler::ParentBased(Box::new(share)))
             .with_resource(collector.resource())
             .build();
+        tracing::info!(address = %collector.address.0, per_million, "distributed tracing enabled");
         let (tracer, propagator) = (provider.tracer("balsa"), TraceContextPropagator::new());
         Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
     }
@@ -143,7 +147,11 @@ impl Traces {
             ]);
         }
         self.ended.fetch_add(1, Ordering::Relaxed);
-        builder.start_with_context(&self.tracer, &parent).end_with_timestamp(span.end);
+        let mut started = builder.start_with_context(&self.tracer, &parent);
+        if let Some(error) = span.error {
+            started.set_status(Status::error(error.to_string()));
+        }
+        started.end_with_timestamp(span.end);
     }
 }
 
@@ -164,7 +172,8 @@ impl CallSpan {
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
         let answer = self.trace.last_answer().map(|start| ("answer", start, now));
         for (name, start, end) in admission.into_iter().chain(answer) {
-            self.traces.record(&Span { name, parent: self.context, start, end, entry: None });
+            let parent = self.context;
+            self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
         }
         self.span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
         // By OpenTelemetry's conventions, only these codes are errors of the server.
@@ -197,10 +206,12 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// The library's exporter, with a count and a log of failures.
+/// The library's exporter, with a time limit, a count and a log of failures.
 #[derive(Debug)]
 struct Exporter {
     otlp: opentelemetry_otlp::SpanExporter,
+    /// Runs the timer. Exports run on a thread of the library, which has no timers.
+    runtime: Handle,
     sent: Arc<AtomicU64>,
     failures: FailureLog,
 }
@@ -208,7 +219,11 @@ struct Exporter {
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len() as u64;
-        let result = self.otlp.export(batch).await;
+        let timer = self.runtime.spawn(async { tokio::time::sleep(EXPORT_TIMEOUT).await });
+        let result = tokio::select! {
+            result = self.otlp.export(batch) => result,
+            _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)),
+        };
         if result.is_ok() {
             self.sent.fetch_add(spans, Ordering::Relaxed);
         }

@@ -37,6 +37,10 @@ impl Values {
                 continue;
             }
             match flag.role {
+                Role::Implemented(_) if self.lacks_tracing(flag.name)? => {
+                    let name = flag.name;
+                    warnings.push(format!("--{name} needs --enable-distributed-tracing"));
+                }
                 Role::Implemented(_) => {}
                 Role::NoEffect => warnings.push(format!("--{} has no effect", flag.name)),
                 Role::Ignored(what) => {
@@ -52,6 +56,13 @@ impl Values {
             }
         }
         Ok(())
+    }
+
+    /// Whether this flag is only for traces, and these are off.
+    fn lacks_tracing(&self, name: &str) -> Result<bool, FlagError> {
+        let is_for_traces =
+            matches!(name, "distributed-tracing-address" | "distributed-tracing-sampling-rate");
+        Ok(is_for_traces && !self.switch("enable-distributed-tracing")?)
     }
 
     /// The features that `--feature-gates` switches on or off: `NAME=true,NAME=false`.
