@@ -145,6 +145,7 @@ pub(crate) fn format(view: &dyn StateView) -> Result<u32, StorageError> {
 /// the store from then on.
 pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), StorageError> {
     if version > FIRST_FORMAT && version > format(overlay)? {
+        assert!(version <= LAST_FORMAT, "a release reads each format that it writes");
         let row = Bytes::copy_from_slice(&version.to_be_bytes());
         overlay.put(META, Bytes::from_static(FORMAT_KEY), row);
     }

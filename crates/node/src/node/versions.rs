@@ -11,7 +11,7 @@
 //! ADR 22).
 
 use kv_statemachine::Operation;
-use raft_net::PROTOCOL_VERSION;
+use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
 
 use super::client::Client;
 use super::error::Error;
@@ -19,9 +19,9 @@ use super::error::Error;
 /// The format versions that a node knows of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatVersions {
-    /// The newest version that this member knows, or the limit that was set for it.
+    /// The newest version that this member knows.
     pub member: u32,
-    /// The newest version that may be used: the one that all members know, or that of the data.
+    /// The newest version that may be used: the one that all members know and allow, or that of the data.
     pub cluster: u32,
     /// The newest version that was used. A release must know it to run as a member.
     pub data: u32,
@@ -36,14 +36,15 @@ impl Client {
     pub fn format_versions(&self) -> Result<FormatVersions, Error> {
         let data = self.inner.reader.view().format_version();
         let data = data.map_err(|error| Error::Storage(error.to_string()))?;
-        let member = self.inner.handle.peer_options.format_version;
+        let allowed = self.inner.handle.peer_options.format_version;
         let transport = self.inner.handle.transport.upgrade();
         // A member that is not connected may come back as the oldest release that can connect.
         let version_of = |id| transport.as_ref()?.format_version(id);
         let members = self.inner.replica.status().membership.members;
         let others = members.into_keys().filter(|id| *id != self.inner.member);
         let known = others.map(|id| version_of(id).unwrap_or(PROTOCOL_VERSION));
-        Ok(FormatVersions { member, cluster: known.fold(member, u32::min).max(data), data })
+        let cluster = known.fold(allowed, u32::min).max(data);
+        Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
     }
 
     /// Refuses a command that some member could not apply.

@@ -196,6 +196,6 @@ async fn a_new_command_is_used_once_all_members_know_it() {
     let limited = cluster.builder("n2").max_format_version(3).start().await.expect("it starts");
     limited.client().ready().await.expect("it serves");
     let limited_versions = limited.client().format_versions().expect("they are read");
-    assert_eq!((limited_versions.member, limited_versions.cluster), (3, 4), "4 is in use");
+    assert_eq!(limited_versions.cluster, 4, "4 is in use");
     limited.client().add_role("second").await.expect("what is in use stays allowed");
 }

@@ -27,7 +27,7 @@ pub fn set_versions(registry: &Registry) {
 /// Sets the gauges of the format versions.
 pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
     let set = |name, help, version| registry.gauge(name, help, &[]).set(version);
-    let help = "The newest format version that this member knows and allows.";
+    let help = "The newest format version that this member knows.";
     set("balsa_member_format_version", help, versions.member);
     let help = "The newest format version that the cluster may use.";
     set("balsa_cluster_format_version", help, versions.cluster);
