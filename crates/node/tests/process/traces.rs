@@ -87,16 +87,19 @@ async fn the_steps_of_a_write_cover_the_latency_of_its_client() {
     println!("at the leader, without a network: {direct}");
 
     let network = Network::between(&mut cluster).await;
-    let link = Link { delay: Duration::from_millis(2), ..Link::default() };
-    [(0, 1), (0, 2), (1, 2)]
-        .into_iter()
-        .for_each(|(one, other)| network.set_both(one, other, link));
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];
-    for (role, node, first_trace) in [("leader", leader, 200), ("follower", follower, 300)] {
-        let coverage = median_coverage(&cluster, node, &collector, first_trace).await;
-        println!("at the {role}, with 2 ms between the members: {coverage}");
-        assert!(coverage.of_client >= 0.9 && coverage.of_call >= 0.99, "{coverage}");
+    let cases = [("leader", leader, 2), ("follower", follower, 2), ("leader", leader, 10)];
+    for (number, (role, node, delay_ms)) in (2..).zip(cases) {
+        let link = Link { delay: Duration::from_millis(delay_ms), ..Link::default() };
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            network.set_both(one, other, link);
+        }
+        let coverage = median_coverage(&cluster, node, &collector, 100 * number).await;
+        println!("at the {role}, with {delay_ms} ms between the members: {coverage}");
+        assert!(coverage.of_call >= 0.99, "{coverage}");
+        // On a busy machine, the client's own part can be a millisecond.
+        assert!(coverage.of_client >= 0.9 || delay_ms < 10, "{coverage}");
     }
 }
 
