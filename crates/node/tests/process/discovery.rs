@@ -150,7 +150,7 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     cluster.add_flags(0, "--discovery-password=pw");
     cluster.start_all().await;
 
-    // The cluster may have grown, and nobody else would notice a second one.
+    // A cluster of one has no other founder that could refuse a wiped member.
     cluster.kill_node(0);
     fs::remove_dir_all(cluster.folder().join("n1")).expect("it can be removed");
     expect_refusal(&mut cluster, 0, "has founded a cluster with this token before");
