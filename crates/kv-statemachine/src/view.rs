@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
-use raft_storage::{StateView, StorageError};
+use raft_storage::{Keyspace, StateView, StorageError};
 
 use crate::alarm::Alarms;
 use crate::auth::{AuthEvent, AuthState, AuthStatus, Caller, Need};
@@ -168,6 +168,12 @@ impl KvView {
     /// The number of keys. This is cheap.
     pub fn key_count(&self) -> u64 {
         self.counts.total()
+    }
+
+    /// The spaces of the store whose number of rows is known, for
+    /// [`StateStore::bytes_in_use`](raft_storage::StateStore::bytes_in_use). This is cheap.
+    pub fn row_counts(&self) -> [(Keyspace, u64); 1] {
+        [(LATEST, self.key_count())]
     }
 
     /// How much the deletions of an operation write, in bytes: each deleted version is written once

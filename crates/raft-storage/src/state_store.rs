@@ -138,12 +138,14 @@ pub trait StateStore: Send + Sync {
     }
 
     /// The part of [`StateStore::size_bytes`] that is in use. [`StateStore::reclaim`] frees the
-    /// rest. An estimate.
+    /// rest. An estimate. It is better for the spaces in `row_counts`, whose number of rows the
+    /// caller knows.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
-    fn bytes_in_use(&self) -> Result<u64, StorageError> {
+    fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+        let _ = row_counts;
         Ok(self.size_bytes())
     }
 

@@ -104,9 +104,9 @@ fn reclaim_frees_the_space_of_deleted_values() {
     store.flush().unwrap();
     let full = store.size_bytes();
     let numbers = (1..2_000u64).map(|number| Bytes::copy_from_slice(&number.to_be_bytes()));
-    assert_eq!(store.bytes_in_use().unwrap(), full);
+    assert_eq!(store.bytes_in_use(&[]).unwrap(), full);
     store.commit(numbers.map(|key| Mutation::Delete(Keyspace(1), key)).collect()).unwrap();
-    let in_use = store.bytes_in_use().unwrap();
+    let in_use = store.bytes_in_use(&[]).unwrap();
     assert!(in_use < full / 5, "{in_use} bytes of {full} are in use");
     assert!(!store.reclaim(&mut |_| false).unwrap(), "there is no room");
     let mut asked = Vec::new();
@@ -119,6 +119,24 @@ fn reclaim_frees_the_space_of_deleted_values() {
     let left = store.size_bytes();
     assert!(left < full / 10, "{left} bytes of {full} are left");
     assert_eq!(read(&*store.view()), 1_999);
+}
+
+#[test]
+fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
+    let folder = temporary();
+    let store = open(folder.path());
+    let key = |number: u8| Bytes::from(vec![number]);
+    // Each value fills a block of a file, so that equal values are not compressed either.
+    let put = |number| Mutation::Put(Keyspace(1), key(number), random_bytes(5_000));
+    store.commit((0..5).map(put).collect()).unwrap();
+    store.flush().unwrap();
+    let kept = store.size_bytes();
+    store.commit((5..10).map(put).collect()).unwrap();
+    let deletions = (5..10).map(|number| Mutation::Delete(Keyspace(1), key(number)));
+    store.commit(deletions.collect()).unwrap();
+    store.flush().unwrap();
+    let in_use = store.bytes_in_use(&[(Keyspace(1), 5)]).unwrap();
+    assert!(in_use.abs_diff(kept) < kept / 10, "{in_use} bytes are in use, not {kept}");
 }
 
 #[test]
@@ -315,15 +333,7 @@ fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
     let folder = temporary();
     let snapshots = snapshots(folder.path());
     let in_memory = MemoryState::open(&MemoryDisk::new(), &SPACES).unwrap();
-    // Random bytes, which cannot be compressed.
-    let mut number = 1u64;
-    let mut byte = || {
-        number ^= number << 13;
-        number ^= number >> 7;
-        number ^= number << 17;
-        number as u8
-    };
-    let value: Bytes = (0..1024 * 1024).map(|_| byte()).collect();
+    let value = random_bytes(1024 * 1024);
     let row = |key| Mutation::Put(Keyspace(1), Bytes::copy_from_slice(&[key]), value.clone());
     in_memory.commit((0..64).map(row).collect()).unwrap();
     snapshot(&in_memory, &snapshots);
@@ -452,6 +462,18 @@ fn copy(from: &Path, to: &Path) {
     for name in list(from) {
         fs::copy(from.join(&name), to.join(&name)).expect("is copied");
     }
+}
+
+/// Bytes that cannot be compressed.
+fn random_bytes(length: usize) -> Bytes {
+    let mut number = 1u64;
+    let mut byte = || {
+        number ^= number << 13;
+        number ^= number >> 7;
+        number ^= number << 17;
+        number as u8
+    };
+    (0..length).map(|_| byte()).collect()
 }
 
 fn temporary() -> tempfile::TempDir {

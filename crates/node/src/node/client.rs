@@ -630,7 +630,7 @@ impl Client {
         let view = self.inner.reader.view();
         let db_bytes = self.inner.store.size_bytes();
         // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = self.inner.store.bytes_in_use().unwrap_or(db_bytes);
+        let in_use = self.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
         NodeStatus {
             header: self.header_in(status.ballot.term),
             role: status.role,

@@ -19,6 +19,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 use super::database::{Database, failed, invalid_input};
 use super::folder;
 use crate::error::StorageError;
+use crate::state_store::Keyspace;
 
 /// A range of keys of one space, both ends included. `None` is the first or the last key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,10 +129,21 @@ impl Database {
     }
 
     /// An estimate of the size of the files and the buffers without deleted values, in bytes.
-    pub(super) fn bytes_in_use(&self) -> Result<u64, StorageError> {
+    pub(super) fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+        let layout = || self.sum("rocksdb.current-super-version-number");
+        let before = layout()?;
+        let in_use = self.estimate_bytes_in_use(row_counts)?;
+        if layout()? == before {
+            return Ok(in_use);
+        }
+        // A flush may have ended meanwhile. Its rows were then found in neither files nor buffers.
+        self.estimate_bytes_in_use(row_counts)
+    }
+
+    fn estimate_bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         let files = self.files()?;
         let mut in_use = 0;
-        for name in self.family_names() {
+        for (number, name) in self.family_names().enumerate() {
             let mut rows = RowCounts {
                 bytes: self.property(name, "rocksdb.cur-size-all-mem-tables")?,
                 entries: self.property(name, "rocksdb.num-entries-active-mem-table")?
@@ -146,7 +158,8 @@ impl Database {
                     entries => rows.add(file.size as u64, entries, file.num_deletions),
                 }
             }
-            in_use += rows.bytes_in_use();
+            let known = row_counts.iter().find(|(space, _)| usize::from(space.0) == number);
+            in_use += rows.bytes_in_use(known.map_or(0, |(_, count)| *count));
         }
         Ok(in_use)
     }
@@ -220,9 +233,12 @@ impl RowCounts {
 
     /// An estimate. It assumes that each deletion makes one other row obsolete and needs no space
     /// itself, and that all other rows have the same size.
-    fn bytes_in_use(&self) -> u64 {
+    ///
+    /// A flush drops a row that was deleted in the same buffer, but keeps the deletion. That one
+    /// makes no further row obsolete. So `live` rows, which are known to exist, count in any case.
+    fn bytes_in_use(&self, live: u64) -> u64 {
         let written = self.entries.saturating_sub(self.deletions);
-        let left = written.saturating_sub(self.deletions);
+        let left = written.saturating_sub(self.deletions).max(live.min(written));
         match written {
             // Even an empty buffer has a size.
             0 if self.entries == 0 => self.bytes,
@@ -286,15 +302,15 @@ mod tests {
 
     #[test]
     fn what_was_deleted_is_not_in_use() {
-        let in_use = |bytes, entries, deletions| {
-            let mut rows = RowCounts::default();
-            rows.add(bytes, entries, deletions);
-            rows.bytes_in_use()
+        let in_use = |bytes, entries, deletions, live| {
+            RowCounts { bytes, entries, deletions }.bytes_in_use(live)
         };
-        assert_eq!(in_use(1000, 10, 0), 1000);
-        assert_eq!(in_use(1000, 10, 5), 0);
-        assert_eq!(in_use(1000, 5, 1), 750);
-        assert_eq!(in_use(1000, 3, 3), 0, "what they delete is gone already");
-        assert_eq!(in_use(0, 0, 0), 0);
+        assert_eq!(in_use(1000, 10, 0, 0), 1000);
+        assert_eq!(in_use(1000, 10, 5, 0), 0);
+        assert_eq!(in_use(1000, 5, 1, 0), 750);
+        assert_eq!(in_use(1000, 3, 3, 0), 0, "what they delete is gone already");
+        assert_eq!(in_use(0, 0, 0, 0), 0);
+        assert_eq!(in_use(1000, 10, 5, 2), 400);
+        assert_eq!(in_use(1000, 10, 5, 7), 1000, "the caller's count may be of another moment");
     }
 }

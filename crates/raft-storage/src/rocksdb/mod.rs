@@ -319,8 +319,8 @@ impl StateStore for RocksState {
         self.database().buffered_bytes().unwrap_or(0)
     }
 
-    fn bytes_in_use(&self) -> Result<u64, StorageError> {
-        self.database().bytes_in_use()
+    fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+        self.database().bytes_in_use(row_counts)
     }
 
     fn keep_merges_within(&self, free_bytes: u64) -> Result<u64, StorageError> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kv_statemachine::KvView;
 use raft_net::Backoff;
 use raft_storage::StateStore;
 use raft_storage::files::DiskSpace;
@@ -130,7 +131,7 @@ impl AutoDefragmentation {
         }
         let view = client.inner.reader.view();
         let compacted = view.compact_revision();
-        let has_garbage = || has_garbage(&*client.inner.store);
+        let has_garbage = || has_garbage(&*client.inner.store, &view);
         if self.running.is_none()
             && compacted > 0
             && view.is_compaction_finished()
@@ -158,9 +159,9 @@ impl AutoDefragmentation {
 }
 
 /// Whether at least a tenth of the state's files is unused, so that writing them again is worth it.
-fn has_garbage(state: &dyn StateStore) -> bool {
+fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
     let size = state.size_bytes();
-    state.bytes_in_use().is_ok_and(|in_use| in_use < size / 10 * 9)
+    state.bytes_in_use(&view.row_counts()).is_ok_and(|in_use| in_use < size / 10 * 9)
 }
 
 /// While puts are refused, the pause between two snapshots doubles, from the first value to
