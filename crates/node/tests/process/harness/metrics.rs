@@ -1,8 +1,9 @@
 //! Reads the metrics of a node.
 
 use bench::client::http_get;
+use tonic::Status;
 
-use super::{CALL_TIMEOUT, TestCluster};
+use super::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
 
 impl TestCluster {
     /// The sum of all samples of a metric, over all labels. The test fails if the node does not
@@ -12,6 +13,19 @@ impl TestCluster {
         let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await;
         let page = page.unwrap_or_else(|error| panic!("no metrics: {error}"));
         sum(&page, name).unwrap_or_else(|| panic!("node {} has no metric {name}", node + 1))
+    }
+
+    /// Waits until the value of [`TestCluster::metric`] meets a condition.
+    pub async fn wait_for_metric(&mut self, node: usize, name: &str, holds: impl Fn(f64) -> bool) {
+        let endpoint = self.endpoints().swap_remove(node);
+        let what = format!("another value of {name} on node {}", node + 1);
+        self.until(&what, STEP_TIMEOUT, async |_| {
+            let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await;
+            let page = page.map_err(|error| Status::unavailable(error.to_string()))?;
+            Ok(sum(&page, name).filter(|value| holds(*value)))
+        })
+        .await
+        .expect("the value comes");
     }
 }
 

@@ -137,10 +137,8 @@ async fn hand_over_to(cluster: &mut TestCluster, node: usize) {
 }
 
 async fn wait_for_cluster_version(cluster: &mut TestCluster, node: usize, version: u32) {
-    let began = std::time::Instant::now();
-    while cluster.metric(node, "balsa_cluster_format_version").await != f64::from(version) {
-        assert!(began.elapsed() < STEP_TIMEOUT, "node {node} never has cluster version {version}");
-    }
+    let is_expected = |found| found == f64::from(version);
+    cluster.wait_for_metric(node, "balsa_cluster_format_version", is_expected).await;
 }
 
 fn output_of(command: &mut Command) -> String {
