@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use axum::Router;
+use axum::body::Body;
+use futures_util::stream;
 use opentelemetry_proto::tonic::collector::metrics::v1 as metrics;
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
     MetricsService, MetricsServiceServer,
@@ -17,6 +20,8 @@ use opentelemetry_proto::tonic::metrics::v1::{Metric, metric, number_data_point}
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use proto::v3lockpb::LockRequest;
+use proto::v3lockpb::lock_client::LockClient;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
@@ -131,6 +136,34 @@ async fn a_missing_collector_fails_no_write() {
         member == "n1" && metric.name == name && gauge.data_points[0].value == Some(revision)
     };
     collector.until("the revision", |received| received.metrics.iter().any(is_current)).await;
+}
+
+/// The headers of an answer come at once, so only a time limit for the whole export ends it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_whose_answer_never_ends_is_given_up() {
+    let address = free_address();
+    let endless = async || Body::from_stream(stream::pending::<std::io::Result<Vec<u8>>>());
+    let server = Server::builder().add_routes(Router::new().fallback(endless).into());
+    let _server = AbortOnDropHandle::new(tokio::spawn(server.serve(address)));
+    let (flags, push) =
+        (Collector::flags_for(address), format!("--otlp-metrics-address={address}"));
+    let mut cluster = TestCluster::start(1, &[&flags[0], &flags[1], &push]).await;
+    let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
+    client.put(traced(put(), 1, true)).await.expect("it is done");
+    cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
+    cluster.wait_for_log(0, &["metrics are lost", "no answer in time"]).await;
+}
+
+/// The key of a lock is written by a task of its own, which must continue the trace.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_trace_of_a_lock_has_the_steps_of_its_write() {
+    let collector = Collector::start(free_address());
+    let cluster = TestCluster::start(1, &collector.flags().each_ref().map(String::as_str)).await;
+    let mut client = LockClient::new(connect(&cluster.endpoints()[0]).await);
+    let lock = LockRequest { name: "lock".into(), lease: 0 };
+    client.lock(traced(lock, 1, true)).await.expect("it is free");
+    let is_apply = |span: &Span| span.trace == 1 && span.name == "apply";
+    collector.until("the span `apply`", |received| received.spans.iter().any(is_apply)).await;
 }
 
 /// How much of a write's time is in the spans of its steps.
