@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::backups::succeed;
 use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
+use super::tls::certificates::SOURCE;
 
 /// The domain of the name server. All hosts in it have the address of the cluster.
 const DOMAIN: &str = "balsa.test";
@@ -154,6 +155,46 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     cluster.kill_node(0);
     fs::remove_dir_all(cluster.folder().join("n1")).expect("it can be removed");
     expect_refusal(&mut cluster, 0, "has founded a cluster with this token before");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_with_mutual_tls_find_each_other_by_srv_records() {
+    let mut cluster = TestCluster::unstarted(3, &[], &[]);
+    let dns = NameServer::start(&cluster).await;
+    let ca = cluster.use_mutual_tls();
+    for node in 0..3 {
+        let host = format!("n{}.{DOMAIN}", node + 1);
+        ca.issue(&format!("node{node}"), &[&host, &cluster.ip(), SOURCE]);
+        cluster.add_flags(node, &format!("--initial-cluster= --discovery-srv={DOMAIN}"));
+        dns.add("_etcd-server-ssl", node, peer_port(node));
+        dns.serve(&mut cluster, node);
+    }
+    cluster.start_all().await;
+    expect_one_cluster(&mut cluster, 3).await;
+    let members = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
+    assert!(members.iter().all(|it| it.peer_ur_ls[0].starts_with("https://n")), "{members:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_uses_a_service_with_mutual_tls() {
+    // The first node is the service, and the second one founds another cluster.
+    let mut cluster = TestCluster::unstarted(2, &[], &[]);
+    cluster.use_mutual_tls();
+    cluster.add_flags(0, &format!("--initial-cluster=n1={}", cluster.tls_peer_url(0)));
+    cluster.start_node(0).await;
+    put_size(&cluster.endpoints()[0], "1").await;
+    let endpoints = format!("--discovery-endpoints=https://{}", cluster.tls_endpoint(0));
+    cluster.add_flags(1, &format!("--initial-cluster= --discovery-token=t {endpoints}"));
+
+    // First the node does not trust the service, then the service does not trust the node.
+    let cert = "--discovery-cert=@/client.pem --discovery-key=@/client.key";
+    for flags in ["--discovery-cacert=@/ca.pem", cert] {
+        expect_stop_at(&mut cluster, 1, "retry connecting to discovery service").await;
+        fs::remove_file(cluster.folder().join("n2.log")).expect("the next start gets a new log");
+        cluster.add_flags(1, flags);
+    }
+    cluster.start_node(1).await;
+    assert_ne!(cluster.cluster_id(1).await, cluster.cluster_id(0).await);
 }
 
 /// Starts a node, which must exit with this error.

@@ -2,7 +2,7 @@
 //!
 //! Most connections are made by `curl`, which has another implementation of TLS.
 
-mod certificates;
+pub mod certificates;
 mod cost;
 mod migration;
 
