@@ -138,7 +138,7 @@ async fn a_missing_collector_fails_no_write() {
     collector.until("the revision", |received| received.metrics.iter().any(is_current)).await;
 }
 
-/// The headers of an answer come at once, so only a time limit for the whole export ends it.
+/// The collector sends the headers of its answer, but no body. The export must time out.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_whose_answer_never_ends_is_given_up() {
     let address = free_address();
@@ -154,7 +154,7 @@ async fn an_export_whose_answer_never_ends_is_given_up() {
     cluster.wait_for_log(0, &["metrics are lost", "no answer in time"]).await;
 }
 
-/// The key of a lock is written by a task of its own, which must continue the trace.
+/// A spawned task writes the key of a lock. That task must continue the trace of the call.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_trace_of_a_lock_has_the_steps_of_its_write() {
     let collector = Collector::start(free_address());
