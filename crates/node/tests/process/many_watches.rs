@@ -85,7 +85,7 @@ async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Dura
         assert_eq!(events.len(), writes.events.len(), "watches with events");
         watched.extend(writes.latencies);
         // Otherwise the end of the watches would delay the next writes without them.
-        cluster.wait_for_metric(leader, "etcd_debugging_mvcc_watcher_total", |n| n == 0.0).await;
+        cluster.wait_for_metric(leader, "etcd_debugging_mvcc_watcher_total", 0.0).await;
     }
     let result = [alone, watched].map(p99);
     let [alone, watched] = result;

@@ -15,14 +15,14 @@ impl TestCluster {
         sum(&page, name).unwrap_or_else(|| panic!("node {} has no metric {name}", node + 1))
     }
 
-    /// Waits until the value of [`TestCluster::metric`] meets a condition.
-    pub async fn wait_for_metric(&mut self, node: usize, name: &str, holds: impl Fn(f64) -> bool) {
+    /// Waits until [`TestCluster::metric`] has this value.
+    pub async fn wait_for_metric(&mut self, node: usize, name: &str, value: f64) {
         let endpoint = self.endpoints().swap_remove(node);
-        let what = format!("another value of {name} on node {}", node + 1);
+        let what = format!("{name} = {value} on node {}", node + 1);
         self.until(&what, STEP_TIMEOUT, async |_| {
             let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await;
             let page = page.map_err(|error| Status::unavailable(error.to_string()))?;
-            Ok(sum(&page, name).filter(|value| holds(*value)))
+            Ok(sum(&page, name).filter(|found| *found == value))
         })
         .await
         .expect("the value comes");

@@ -137,8 +137,7 @@ async fn hand_over_to(cluster: &mut TestCluster, node: usize) {
 }
 
 async fn wait_for_cluster_version(cluster: &mut TestCluster, node: usize, version: u32) {
-    let is_expected = |found| found == f64::from(version);
-    cluster.wait_for_metric(node, "balsa_cluster_format_version", is_expected).await;
+    cluster.wait_for_metric(node, "balsa_cluster_format_version", f64::from(version)).await;
 }
 
 fn output_of(command: &mut Command) -> String {
