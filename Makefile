@@ -17,7 +17,7 @@ ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
 endif
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-# A folder of its own, so that neither build replaces what the other one has made.
+# A directory of its own, so that neither build replaces what the other one has made.
 SMALL_DIR := $(TARGET_DIR)/small
 
 # The same for every command: a changed CXX would compile RocksDB again.
@@ -133,8 +133,8 @@ bench: build $(TARGET_DIR)/etcd/benchmark ## Compare balsa with etcd in ROUNDS (
 
 # etcd's own load tool, beside etcd.
 $(TARGET_DIR)/etcd/benchmark: crates/bench/benchmark/go.mod
-	folder=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$folder"); \
-		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$folder/benchmark" go.etcd.io/etcd/v3/tools/benchmark
+	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
+		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/benchmark" go.etcd.io/etcd/v3/tools/benchmark
 
 fmt: ## Format the source
 	cargo fmt --all

@@ -1,5 +1,5 @@
 # An image with balsa, kvctl and the libraries that they load. It has no shell.
-# `deploy/package image FOLDER` builds it. The context is a folder with the two programs.
+# `deploy/package image DIRECTORY` builds it. The context is a directory with the two programs.
 
 # The libraries come from this image. They must not be older than those of the build machine.
 ARG BASE=debian:trixie-slim
@@ -20,7 +20,7 @@ LABEL org.opencontainers.image.source=https://github.com/balsa-kv/balsa \
 COPY --from=files /image /
 # By number, so that Kubernetes can see that it is not root.
 USER 65532:65532
-# The data folder is below the volume, because the root of a file system is not empty.
+# The data directory is below the volume, because the root of a file system is not empty.
 ENV ETCD_DATA_DIR=/var/lib/balsa/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     ETCD_ADVERTISE_CLIENT_URLS=http://localhost:2379

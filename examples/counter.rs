@@ -28,7 +28,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let members = [("a", "127.0.0.1:7101"), ("b", "127.0.0.1:7102"), ("c", "127.0.0.1:7103")];
     let mut nodes = Vec::new();
     for (name, _) in members {
-        let node = ReplicatedNode::<Counter>::builder().name(name).founders(members);
+        let node = ReplicatedNode::<Counter>::builder().name(name).initial_members(members);
         nodes.push(node.data_dir(format!("counter-data/{name}")).start().await?);
     }
     println!("written on a: {}", nodes[0].write(Add(5)).await?);

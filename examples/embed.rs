@@ -6,8 +6,8 @@ use balsa::{Consistency, KeyRange, Node, RangeRequest};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::builder().data_dir(folder.path().join("data")).start().await?;
+    let directory = tempfile::tempdir()?;
+    let node = Node::builder().data_dir(directory.path().join("data")).start().await?;
     let client = node.client();
 
     let mut changes = client.watch(KeyRange::prefix("colour/"))?;

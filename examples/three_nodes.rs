@@ -13,11 +13,11 @@ const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let addresses = free_addresses()?;
     let mut nodes = Vec::new();
     for (name, address) in NAMES.into_iter().zip(addresses) {
-        nodes.push((name, start(name, address, &addresses, folder.path()).await?));
+        nodes.push((name, start(name, address, &addresses, directory.path()).await?));
     }
 
     let ((writer_name, writer), (reader_name, reader)) = (&nodes[0], &nodes[1]);
@@ -43,16 +43,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Starts a member. All members get the same list of founders.
+/// Starts a member. All members get the same list of initial members.
 async fn start(
     name: &str,
     address: SocketAddr,
     addresses: &[SocketAddr],
-    folder: &Path,
+    directory: &Path,
 ) -> Result<Node, Box<dyn Error>> {
-    let mut builder = Node::builder().name(name).data_dir(folder.join(name)).listen_peer(address);
-    for (founder, address) in NAMES.into_iter().zip(addresses) {
-        builder = builder.founder(founder, [format!("http://{address}")]);
+    let mut builder =
+        Node::builder().name(name).data_dir(directory.join(name)).listen_peer(address);
+    for (initial_member, address) in NAMES.into_iter().zip(addresses) {
+        builder = builder.initial_member(initial_member, [format!("http://{address}")]);
     }
     Ok(builder.start().await?)
 }

@@ -1,4 +1,4 @@
-//! Compiles the `.proto` files of this folder, without `protoc`.
+//! Compiles the `.proto` files of this directory, without `protoc`.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -6,8 +6,8 @@ use std::{env, fs};
 
 use prost::Message;
 
-/// The folders with `.proto` files. Imports are relative to this crate's folder.
-const FOLDERS: [&str; 2] = ["balsa", "etcd"];
+/// The directories with `.proto` files. Imports are relative to this crate's directory.
+const DIRECTORIES: [&str; 2] = ["balsa", "etcd"];
 
 /// The package of the services between nodes. Their messages have checksums.
 #[cfg(feature = "grpc")]
@@ -15,8 +15,8 @@ const SEALED: &str = "balsa.raft.v1";
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut files = Vec::new();
-    for folder in FOLDERS {
-        collect(Path::new(folder), &mut files)?;
+    for directory in DIRECTORIES {
+        collect(Path::new(directory), &mut files)?;
     }
     files.sort();
 
@@ -36,11 +36,11 @@ fn config() -> prost_build::Config {
     config
 }
 
-/// Finds the `.proto` files in a folder. Cargo is told to watch the folders too, so that it notices
+/// Finds the `.proto` files in a directory. Cargo is told to watch the directories too, so that it notices
 /// a new file.
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed={}", folder.display());
-    for entry in fs::read_dir(folder)? {
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-changed={}", directory.display());
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             collect(&path, files)?;

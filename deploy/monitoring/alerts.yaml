@@ -42,7 +42,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. Puts are refused."
+          summary: "The member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. Puts are rejected."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#what-each-error-about-members-means
       - alert: BalsaSpaceLow
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*balsa.*"} / etcd_server_quota_backend_bytes > 0.7
@@ -62,7 +62,7 @@ groups:
         expr: increase(balsa_disk_failures_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} has refused an operation."
+          summary: "The disk of {{ $labels.instance }} has rejected an operation."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-is-damaged
       - alert: BalsaApplyLags
         expr: etcd_server_proposals_committed_total{job=~".*balsa.*"} - etcd_server_proposals_applied_total > 5000
@@ -83,7 +83,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests because there are too many."
+          summary: "{{ $labels.instance }} rejects requests because there are too many."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#overload
       - alert: BalsaMessagesDamaged
         expr: increase(balsa_peer_messages_damaged_total{job=~".*balsa.*"}[15m]) > 0

@@ -42,8 +42,8 @@ pub struct Counters {
 pub struct CountersReader(Arc<RwLock<State>>);
 
 impl Counters {
-    /// Opens the counters in a folder. New ones begin at `bootstrap`. The log store locks the
-    /// folder, so this does not.
+    /// Opens the counters in a directory. New ones begin at `bootstrap`. The log store locks the
+    /// directory, so this does not.
     ///
     /// # Errors
     ///
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_commands_are_refused() {
+    fn invalid_commands_are_rejected() {
         let cut_off = add("", 7).slice(..5);
         let not_text = Bytes::from_static(&[7, 0, 0, 0, 0, 0, 0, 0, 0xff]);
         for bytes in [cut_off, not_text] {

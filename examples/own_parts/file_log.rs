@@ -1,4 +1,4 @@
-//! A log store: the log and the ballot (term and vote) are in one file, and each write replaces the
+//! A log store: the log and the hard state (term and vote) are in one file, and each write replaces the
 //! file.
 //!
 //! The cost of a write grows with the length of the log, so this is for services with few commands,
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use raft_core::{
-    Ballot, BrokenLog, Entry, EntryKind, Incarnation, Index, LogSummary, NodeId, Position,
+    BrokenLog, Entry, EntryKind, HardState, Incarnation, Index, LogSummary, NodeId, Position,
     RequestId, SnapshotMeta, Term,
 };
 use raft_storage::files::{Files, Lock};
@@ -33,7 +33,7 @@ pub struct FileLog {
 }
 
 impl FileLog {
-    /// Opens the log in a folder. A new one is empty and begins after `bootstrap`.
+    /// Opens the log in a directory. A new one is empty and begins after `bootstrap`.
     ///
     /// # Errors
     ///
@@ -47,7 +47,7 @@ impl FileLog {
             None => Log::new(bootstrap),
         };
         let recovered = RecoveredLog {
-            ballot: log.ballot,
+            hard_state: log.hard_state,
             log: log.summary.clone(),
             committed: log.summary.base().index,
             cut_off_bytes: 0,
@@ -66,7 +66,7 @@ impl LogStore for FileLog {
         // The writes change a copy, which readers see once it is durable.
         let mut log = Log::clone(&self.durable.get());
         if let Err(misuse) = group.iter().try_for_each(|write| log.perform(write)) {
-            self.file.refuse_writes();
+            self.file.reject_writes();
             return Err(StorageError::io("write", self.file.describe(), io::Error::other(misuse)));
         }
         self.file.replace(log.encode())?;
@@ -116,10 +116,10 @@ impl LogReader for FileLogReader {
 
 const MAGIC: &[u8] = b"FILELOG1";
 
-/// The ballot and the entries. Clones share the payloads.
+/// The hard state and the entries. Clones share the payloads.
 #[derive(Clone)]
 struct Log {
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// What the protocol needs to know about the log: its terms and memberships.
     pub summary: LogSummary,
     /// The position and membership before the first entry. The summary has it too, but does not
@@ -144,13 +144,13 @@ impl Log {
     /// An empty log after `base`.
     pub fn new(base: SnapshotMeta) -> Log {
         let summary = LogSummary::new(base.clone());
-        Log { ballot: Ballot::default(), summary, base, entries: Vec::new() }
+        Log { hard_state: HardState::default(), summary, base, entries: Vec::new() }
     }
 
     /// Executes one write. After an error the log must not be used.
     pub fn perform(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
         match write {
-            LogWrite::Ballot(ballot) => self.ballot = *ballot,
+            LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries)?,
             LogWrite::Purge(meta) => {
                 if !self.summary.holds(meta.position) {
@@ -161,7 +161,9 @@ impl Log {
                 self.summary.purge(meta.position.index);
                 self.base = meta.clone();
             }
-            LogWrite::Reset(meta) => *self = Log { ballot: self.ballot, ..Log::new(meta.clone()) },
+            LogWrite::Reset(meta) => {
+                *self = Log { hard_state: self.hard_state, ..Log::new(meta.clone()) }
+            }
         }
         Ok(())
     }
@@ -186,9 +188,9 @@ impl Log {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_slice(MAGIC);
-        out.put_u64_le(self.ballot.term.0);
-        out.put_u8(self.ballot.vote.is_some().into());
-        out.put_u64_le(self.ballot.vote.map_or(0, |vote| vote.0));
+        out.put_u64_le(self.hard_state.term.0);
+        out.put_u8(self.hard_state.vote.is_some().into());
+        out.put_u64_le(self.hard_state.vote.map_or(0, |vote| vote.0));
         put_meta(&mut out, &self.base);
         for entry in &self.entries {
             out.put_u64_le(entry.term.0);
@@ -209,7 +211,7 @@ impl Log {
         let term = Term(bytes.try_get_u64_le()?);
         let (has_voted, vote) = (bytes.try_get_u8()? == 1, NodeId(bytes.try_get_u64_le()?));
         let mut log = Log::new(take_meta(&mut bytes)?);
-        log.ballot = Ballot { term, vote: has_voted.then_some(vote) };
+        log.hard_state = HardState { term, vote: has_voted.then_some(vote) };
         while bytes.has_remaining() {
             let entry = Entry {
                 term: Term(bytes.try_get_u64_le()?),

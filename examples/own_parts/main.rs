@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     for run in 1..=2 {
-        let (replica, reader) = start(folder.path())?;
+        let (replica, reader) = start(directory.path())?;
         let handle = replica.handle();
         wait_until_leader(&handle).await?;
 
@@ -41,12 +41,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Opens the stores and starts the replica. It has no peers, so it needs no transport.
-fn start(folder: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn Error>> {
+fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn Error>> {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NODE]));
-    let files: Arc<dyn Files> = Arc::new(OsFiles::new(folder)?);
+    let files: Arc<dyn Files> = Arc::new(OsFiles::new(directory)?);
     let log = Box::new(FileLog::open(files.clone(), bootstrap.clone())?);
     let machine = Counters::open(files.clone(), bootstrap)?;
-    let snapshots = Arc::new(FileSnapshots::open(files.folder("snapshots")?)?);
+    let snapshots = Arc::new(FileSnapshots::open(files.directory("snapshots")?)?);
 
     let reader = machine.reader();
     // A random number identifies this run of the process.

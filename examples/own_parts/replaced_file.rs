@@ -3,7 +3,7 @@
 //! ```text
 //!   create NAME.new, write, sync     NAME is as it was
 //!   rename NAME.new to NAME          atomic: the old bytes or the new ones
-//!   sync the folder                  the new ones, from now on
+//!   sync the directory                  the new ones, from now on
 //! ```
 //!
 //! The last four bytes are a CRC-32C of the others, little-endian, which detects damage on the
@@ -17,7 +17,7 @@ use raft_core::{BrokenLog, Index, Membership, Position, SnapshotMeta, Term};
 use raft_storage::StorageError;
 use raft_storage::files::Files;
 
-/// A file with a name in a folder. The bytes that [`ReplacedFile::read`] returns are durable.
+/// A file with a name in a directory. The bytes that [`ReplacedFile::read`] returns are durable.
 pub struct ReplacedFile {
     files: Arc<dyn Files>,
     name: &'static str,
@@ -41,7 +41,7 @@ impl ReplacedFile {
         }
         // The previous process may have been killed between the rename and the sync. The caller
         // will rely on the new bytes, so they must be durable.
-        file.files.sync_folder("").map_err(|error| file.failed("sync the folder of", error))?;
+        file.files.sync_dir("").map_err(|error| file.failed("sync the directory of", error))?;
         Ok(file)
     }
 
@@ -85,14 +85,14 @@ impl ReplacedFile {
         file.sync().map_err(|error| self.failed("sync", error))?;
         let renamed = self.files.rename(&new_name, self.name);
         renamed.map_err(|error| self.failed("rename", error))?;
-        let synced = self.files.sync_folder("");
-        synced.map_err(|error| self.failed("sync the folder of", error))?;
+        let synced = self.files.sync_dir("");
+        synced.map_err(|error| self.failed("sync the directory of", error))?;
         self.has_failed = false;
         Ok(())
     }
 
-    /// Refuses all later writes, as after a failure.
-    pub fn refuse_writes(&mut self) {
+    /// Rejects all later writes, as after a failure.
+    pub fn reject_writes(&mut self) {
         self.has_failed = true;
     }
 
@@ -103,7 +103,7 @@ impl ReplacedFile {
     /// If a replacement has failed.
     pub fn check(&self) -> Result<(), StorageError> {
         if self.has_failed {
-            Err(StorageError::refused_after_error(self.describe()))
+            Err(StorageError::rejected_after_error(self.describe()))
         } else {
             Ok(())
         }

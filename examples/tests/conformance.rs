@@ -17,38 +17,38 @@ use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 struct Disk {
     files: SimFiles,
     outage: Outage,
-    /// Whether syncs of folders do nothing.
-    skips_folder_syncs: bool,
+    /// Whether syncs of directories do nothing.
+    skips_dir_syncs: bool,
 }
 
 impl Disk {
     fn new(seed: u64, outage: Outage) -> Disk {
-        Disk { files: SimFiles::new(seed), outage, skips_folder_syncs: false }
+        Disk { files: SimFiles::new(seed), outage, skips_dir_syncs: false }
     }
 
-    fn without_folder_syncs(seed: u64) -> Disk {
-        Disk { skips_folder_syncs: true, ..Disk::new(seed, Outage::PowerLoss) }
+    fn without_dir_syncs(seed: u64) -> Disk {
+        Disk { skips_dir_syncs: true, ..Disk::new(seed, Outage::PowerLoss) }
     }
 
     fn files(&self) -> Arc<dyn Files> {
         let files = self.files.clone();
-        if self.skips_folder_syncs {
-            Arc::new(FilesWithoutFolderSync(files))
+        if self.skips_dir_syncs {
+            Arc::new(FilesWithoutDirectorySync(files))
         } else {
             Arc::new(files)
         }
     }
 }
 
-/// Simulated files whose [`Files::sync_folder`] does nothing.
-struct FilesWithoutFolderSync(SimFiles);
+/// Simulated files whose [`Files::sync_dir`] does nothing.
+struct FilesWithoutDirectorySync(SimFiles);
 
-impl Files for FilesWithoutFolderSync {
+impl Files for FilesWithoutDirectorySync {
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.0.is_same_file(one, other)
     }
 
-    fn sync_folder(&self, _: &str) -> io::Result<()> {
+    fn sync_dir(&self, _: &str) -> io::Result<()> {
         Ok(())
     }
 
@@ -64,12 +64,12 @@ impl Files for FilesWithoutFolderSync {
         self.0.open(name)
     }
 
-    fn create_folder(&self, name: &str) -> io::Result<()> {
-        self.0.create_folder(name)
+    fn create_dir(&self, name: &str) -> io::Result<()> {
+        self.0.create_dir(name)
     }
 
-    fn folder(&self, name: &str) -> io::Result<Arc<dyn Files>> {
-        self.0.folder(name)
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {
+        self.0.directory(name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -80,8 +80,8 @@ impl Files for FilesWithoutFolderSync {
         self.0.remove(name)
     }
 
-    fn remove_folder(&self, name: &str) -> io::Result<()> {
-        self.0.remove_folder(name)
+    fn remove_dir(&self, name: &str) -> io::Result<()> {
+        self.0.remove_dir(name)
     }
 
     fn list(&self, name: &str) -> io::Result<Vec<String>> {
@@ -129,8 +129,8 @@ impl MachineFixture for Disk {
     }
 
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore> {
-        let folder = self.files.folder("snapshots").expect("the folder is made");
-        Arc::new(FileSnapshots::open(folder).expect("the snapshots open"))
+        let directory = self.files.directory("snapshots").expect("the directory is made");
+        Arc::new(FileSnapshots::open(directory).expect("the snapshots open"))
     }
 
     fn command(&self, number: u64) -> (u8, Bytes) {
@@ -173,14 +173,14 @@ fn the_counters_conform_when_the_process_is_killed() {
 // The panic of a failed suite names the seed of the failed run.
 #[test]
 #[should_panic(expected = "seed")]
-fn the_suite_detects_a_log_that_never_syncs_its_folder() {
-    log_store(&mut |seed| Box::new(Disk::without_folder_syncs(seed)));
+fn the_suite_detects_a_log_that_never_syncs_its_directory() {
+    log_store(&mut |seed| Box::new(Disk::without_dir_syncs(seed)));
 }
 
 #[test]
 #[should_panic(expected = "seed")]
-fn the_suite_detects_counters_that_never_sync_their_folder() {
-    state_machine(&mut Disk::without_folder_syncs);
+fn the_suite_detects_counters_that_never_sync_their_directory() {
+    state_machine(&mut Disk::without_dir_syncs);
 }
 
 #[test]
@@ -188,7 +188,8 @@ fn each_flipped_byte_of_a_file_is_found() {
     let bootstrap = SnapshotMeta::default();
     let files = SimFiles::new(1);
     let mut log = FileLog::open(Arc::new(files.clone()), bootstrap.clone()).expect("opens");
-    log.write(&[raft_storage::LogWrite::Ballot(raft_core::Ballot::default())]).expect("writes");
+    log.write(&[raft_storage::LogWrite::HardState(raft_core::HardState::default())])
+        .expect("writes");
     let mut counters = Counters::open(Arc::new(files.clone()), bootstrap.clone()).expect("opens");
     counters.flush().expect("flushes");
     drop(log);

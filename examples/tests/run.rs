@@ -5,9 +5,9 @@ use std::process::Command;
 
 #[test]
 fn a_counter_keeps_its_value_over_a_restart() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     for expected in [[5, 5, 6], [11, 11, 12]] {
-        let lines = run_in(folder.path(), env!("CARGO_BIN_EXE_counter"));
+        let lines = run_in(directory.path(), env!("CARGO_BIN_EXE_counter"));
         let [written, read, without] = expected;
         let written = format!("written on a: {written}");
         assert_eq!(
@@ -50,8 +50,8 @@ fn run(program: &str) -> Vec<String> {
     run_in(Path::new("."), program)
 }
 
-fn run_in(folder: &Path, program: &str) -> Vec<String> {
-    let output = Command::new(program).current_dir(folder).output().expect("it starts");
+fn run_in(directory: &Path, program: &str) -> Vec<String> {
+    let output = Command::new(program).current_dir(directory).output().expect("it starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program}: {}\n{errors}", output.status);
     String::from_utf8(output.stdout).expect("it is text").lines().map(str::to_owned).collect()

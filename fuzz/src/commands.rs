@@ -91,7 +91,7 @@ fn payload(input: &mut Input<'_>) -> Bytes {
     codec::encode_as(&Caller::User { name: "u".into(), auth_revision: None }, &operation)
 }
 
-/// Installs a snapshot with arbitrary bytes or a damaged state. The state machine must refuse it,
+/// Installs a snapshot with arbitrary bytes or a damaged state. The state machine must reject it,
 /// or the installed state can be read and written without a panic.
 pub fn snapshot_installations(bytes: &[u8]) {
     let mut input = Input::new(bytes);
@@ -129,7 +129,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
     }
 }
 
-/// Imports a damaged backup. It must be refused, or give a state that can be read, written, and
+/// Imports a damaged backup. It must be rejected, or give a state that can be read, written, and
 /// backed up and imported again.
 pub fn backups(bytes: &[u8]) {
     let export = |machine: &KvStateMachine| {

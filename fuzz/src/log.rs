@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    Ballot, Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term,
+    Entry, EntryKind, HardState, Index, Membership, NodeId, Position, SnapshotMeta, Term,
 };
 use raft_storage::files::{Files, Outage, SimFiles};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
@@ -74,12 +74,12 @@ fn crafted(input: &mut Input<'_>) {
     let _ = start(&files);
 }
 
-/// The header of the segment `found`. In half of the cases it gets another ballot, last position
+/// The header of the segment `found`. In half of the cases it gets another hard state, last position
 /// and base, which begin at byte 52. Bytes 12 to 15 are the size of the header.
 fn header(input: &mut Input<'_>, found: &[u8]) -> Vec<u8> {
     let mut out = found[..52].to_vec();
     if input.flag() {
-        ballot(input, &mut out);
+        hard_state(input, &mut out);
         position(input, &mut out);
         meta(input, &mut out);
     } else {
@@ -93,7 +93,7 @@ fn header(input: &mut Input<'_>, found: &[u8]) -> Vec<u8> {
     out
 }
 
-/// One to four writes. The first byte of a write is its kind: 1 ballot, 2 append, 3 purge, 4 reset.
+/// One to four writes. The first byte of a write is its kind: 1 hard state, 2 append, 3 purge, 4 reset.
 /// Some of them are arbitrary bytes.
 fn payload(input: &mut Input<'_>) -> Vec<u8> {
     let mut out = Vec::new();
@@ -101,7 +101,7 @@ fn payload(input: &mut Input<'_>) -> Vec<u8> {
         match input.byte() % 6 {
             0 => {
                 out.put_u8(1);
-                ballot(input, &mut out);
+                hard_state(input, &mut out);
             }
             1 | 2 => append(input, &mut out),
             3 => {
@@ -148,7 +148,7 @@ fn append(input: &mut Input<'_>, out: &mut Vec<u8>) {
     }
 }
 
-fn ballot(input: &mut Input<'_>, out: &mut Vec<u8>) {
+fn hard_state(input: &mut Input<'_>, out: &mut Vec<u8>) {
     out.put_u64_le(input.number());
     out.put_u8(input.byte() % 3);
     out.put_u64_le(input.number());
@@ -174,45 +174,45 @@ fn membership(input: &mut Input<'_>) -> Bytes {
     Membership::of_voters((1..=1 + input.below(3) as u64).map(NodeId)).encode()
 }
 
-/// Writes a log, damages its files, and opens it. It must be refused, or have the contents that it
+/// Writes a log, damages its files, and opens it. It must be rejected, or have the contents that it
 /// had after one of the written groups.
 fn damaged(input: &mut Input<'_>) {
     let files = SimFiles::new(1);
-    let mut groups = vec![(Ballot::default(), Vec::new())];
+    let mut groups = vec![(HardState::default(), Vec::new())];
     write(&files, input, &mut groups);
     for _ in 0..1 + input.below(4) {
         damage(&files, input);
     }
-    let Ok((ballot, entries)) = start(&files) else { return };
+    let Ok((hard_state, entries)) = start(&files) else { return };
     let first = entries.first().map(|entry| entry.index.0 as usize);
-    let is_known = groups.iter().any(|(written_ballot, log)| {
+    let is_known = groups.iter().any(|(written_hard_state, log)| {
         let skipped = first.map_or(log.len(), |first| first - 1).min(log.len());
-        *written_ballot == ballot && log[skipped..] == entries
+        *written_hard_state == hard_state && log[skipped..] == entries
     });
-    assert!(is_known, "the log never had these contents: {ballot}, {entries:?}");
+    assert!(is_known, "the log never had these contents: {hard_state}, {entries:?}");
 }
 
 /// Writes groups. Adds the contents of the log after each group to `groups`, with the purged
 /// entries.
-fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(Ballot, Vec<Entry>)>) {
-    let mut store = open(files).expect("an empty folder can be opened");
-    let (mut ballot, mut log, mut base) = (Ballot::default(), Vec::<Entry>::new(), 0);
+fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, Vec<Entry>)>) {
+    let mut store = open(files).expect("an empty directory can be opened");
+    let (mut hard_state, mut log, mut base) = (HardState::default(), Vec::<Entry>::new(), 0);
     for _ in 0..1 + input.below(24) {
         let mut writes = Vec::new();
         if input.below(4) == 0 {
-            ballot = Ballot { term: ballot.term.next(), vote: Some(NodeId(1)) };
-            writes.push(LogWrite::Ballot(ballot));
+            hard_state = HardState { term: hard_state.term.next(), vote: Some(NodeId(1)) };
+            writes.push(LogWrite::HardState(hard_state));
         }
         let replaced = input.below(3).min(log.len() - base);
         log.truncate(log.len() - replaced);
         let first = log.len() as u64 + 1;
         let entries: Vec<Entry> = (first..=first + input.below(4) as u64)
-            .map(|index| entry(ballot.term, index, input.below(700)))
+            .map(|index| entry(hard_state.term, index, input.below(700)))
             .collect();
         log.extend_from_slice(&entries);
         writes.push(LogWrite::Append(entries));
         store.write(&writes).expect("the disk works");
-        groups.push((ballot, log.clone()));
+        groups.push((hard_state, log.clone()));
         if input.below(6) == 5 {
             base = log.len();
             let at = Position { term: log[base - 1].term, index: Index(base as u64) };
@@ -233,7 +233,7 @@ fn entry(term: Term, index: u64, length: usize) -> Entry {
 
 /// Damages or removes one file.
 fn damage(files: &SimFiles, input: &mut Input<'_>) {
-    let names = files.list("").expect("the folder can be listed");
+    let names = files.list("").expect("the directory can be listed");
     if names.is_empty() {
         return;
     }
@@ -262,25 +262,25 @@ fn damage(files: &SimFiles, input: &mut Input<'_>) {
 }
 
 /// Opens the log. If that succeeds, appends an entry, opens the log again and compares. Returns the
-/// ballot and the entries that were found first.
-fn start(files: &SimFiles) -> Result<(Ballot, Vec<Entry>), StorageError> {
+/// hard state and the entries that were found first.
+fn start(files: &SimFiles) -> Result<(HardState, Vec<Entry>), StorageError> {
     let length = files.used_bytes() as usize;
     let mut store = memory::bounded(length, MEMORY_PER_BYTE, || open(files))?;
     let found = store.recovered().clone();
     let entries = read(&store);
     assert_eq!(entries.last().map_or(found.log.base(), Entry::position), found.log.last());
     if found.log.last().index == Index::LAST {
-        return Ok((found.ballot, entries));
+        return Ok((found.hard_state, entries));
     }
     let next = entry(found.log.last().term, found.log.last().index.0 + 1, 9);
     store.write(&[LogWrite::Append(vec![next.clone()])])?;
     drop(store);
     let store = open(&files.restart(Outage::Kill)).expect("what was accepted is accepted again");
-    assert_eq!(store.recovered().ballot, found.ballot);
+    assert_eq!(store.recovered().hard_state, found.hard_state);
     let mut more = entries.clone();
     more.push(next);
     assert_eq!(read(&store), more);
-    Ok((found.ballot, entries))
+    Ok((found.hard_state, entries))
 }
 
 /// Reads all entries, and checks their indexes and terms against the summary of the log.
@@ -303,12 +303,12 @@ fn read(store: &SegmentLog) -> Vec<Entry> {
 /// A disk with a new log.
 fn fresh() -> SimFiles {
     let files = SimFiles::new(1);
-    drop(open(&files).expect("an empty folder can be opened"));
+    drop(open(&files).expect("an empty directory can be opened"));
     files.restart(Outage::Kill)
 }
 
 fn segment(files: &SimFiles) -> String {
-    let names = files.list("").expect("the folder can be listed");
+    let names = files.list("").expect("the directory can be listed");
     names.into_iter().find(|name| name.ends_with(".log")).expect("there is a segment")
 }
 

@@ -16,7 +16,7 @@ const MEMORY_PER_BYTE: usize = 1500;
 /// How many operations a transaction may have.
 const MAX_OPERATIONS: u64 = 128;
 
-/// Decodes a request, whose kind is the first byte. The request must be refused, or its operation
+/// Decodes a request, whose kind is the first byte. The request must be rejected, or its operation
 /// must not change when it is encoded for the log and decoded again.
 pub fn requests(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
@@ -36,7 +36,7 @@ pub fn requests(bytes: &[u8]) {
     );
 }
 
-/// The operation of a request, or the error that refuses it. `None` if the bytes are not a request,
+/// The operation of a request, or the error that rejects it. `None` if the bytes are not a request,
 /// or if requests of this kind are not written to the log.
 fn operation(kind: u8, bytes: &[u8]) -> Option<Result<Operation, KvError>> {
     match kind % 5 {

@@ -18,15 +18,15 @@ const MEMORY_PER_BYTE: usize = 40;
 /// The contents of each file, by its name.
 type Contents = BTreeMap<String, Vec<u8>>;
 
-/// Receives arbitrary chunks. They must be refused, or the snapshot has exactly their contents.
+/// Receives arbitrary chunks. They must be rejected, or the snapshot has exactly their contents.
 /// Then damages the snapshot and opens it again. The damage must be detected, or change nothing.
 pub fn snapshots(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let files = SimFiles::new(1);
-    let store = open(&files).expect("an empty folder can be opened");
+    let store = open(&files).expect("an empty directory can be opened");
     let sent = memory::bounded(bytes.len(), MEMORY_PER_BYTE, || receive(&store, &mut input));
     let Ok(sent) = sent else {
-        assert!(store.open_received(FROM, ID).is_err(), "a refused snapshot is removed");
+        assert!(store.open_received(FROM, ID).is_err(), "a rejected snapshot is removed");
         return;
     };
     let mut source = store.open_received(FROM, ID).expect("it is complete");
@@ -83,7 +83,7 @@ fn receive(store: &FileSnapshots, input: &mut Input<'_>) -> Result<Contents, Sto
     Ok(sent)
 }
 
-/// Draws the name of a file: often a valid one, sometimes one that must be refused.
+/// Draws the name of a file: often a valid one, sometimes one that must be rejected.
 fn name(input: &mut Input<'_>) -> String {
     let known = ["a", "b", "a", "state", "a", "..", "balsa-manifest", "", "../a", "x/y"];
     match known.get(input.below(12)) {
@@ -104,10 +104,10 @@ fn read(source: &mut dyn SnapshotSource) -> Result<Contents, StorageError> {
 
 /// Changes some bytes in a file of the newest snapshot, or removes the file.
 fn damage(files: &SimFiles, input: &mut Input<'_>) {
-    let folders = files.list("").expect("the folder can be listed");
-    let folder = folders.iter().find(|name| name.starts_with("own-")).expect("it is there");
-    let names = files.list(folder).expect("the folder can be listed");
-    let name = format!("{folder}/{}", names[input.below(names.len())]);
+    let directories = files.list("").expect("the directory can be listed");
+    let directory = directories.iter().find(|name| name.starts_with("own-")).expect("it is there");
+    let names = files.list(directory).expect("the directory can be listed");
+    let name = format!("{directory}/{}", names[input.below(names.len())]);
     let mut contents = files.contents(&name).expect("it is there");
     if input.below(16) == 15 {
         files.remove(&name).expect("it is there");

@@ -14,7 +14,7 @@ use jwt::Jwt;
 const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 const TTL: Duration = Duration::from_secs(60);
 
-/// Uses the bytes as a token, which must be refused; as the claims of a token with a valid
+/// Uses the bytes as a token, which must be rejected; as the claims of a token with a valid
 /// signature, which may only be accepted for the user in them; and as a key of each kind.
 pub fn tokens(bytes: &[u8]) {
     let jwt = Jwt::new("HS256", Some(SECRET), None, TTL).expect("the secret is valid");

@@ -38,18 +38,18 @@ pub fn run(target: &str, cases: u32, run: impl Fn(&[u8])) {
 
 /// The inputs that the fuzzer has stored for a target.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let folder = crate_folder().join("../../fuzz/corpus").join(target);
-    let listed = std::fs::read_dir(&folder);
-    let listed = listed.unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    let directory = crate_dir().join("../../fuzz/corpus").join(target);
+    let listed = std::fs::read_dir(&directory);
+    let listed = listed.unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     let mut paths: Vec<_> = listed.map(|entry| entry.expect("it is listed").path()).collect();
     paths.sort();
-    assert!(!paths.is_empty(), "{} is empty", folder.display());
+    assert!(!paths.is_empty(), "{} is empty", directory.display());
     paths.iter().map(|path| std::fs::read(path).expect("it can be read")).collect()
 }
 
-/// The folder of this crate as cargo names it now. Checkouts may share a target folder, so another
+/// The directory of this crate as cargo names it now. Checkouts may share a target directory, so another
 /// one may have compiled this code.
-fn crate_folder() -> PathBuf {
+fn crate_dir() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }

@@ -23,7 +23,7 @@ pub struct Append {
     /// The position of the entry before them.
     pub prev: Option<Position>,
     /// The entries. If there were more than [`MAX_ENTRIES`], it has one more than that, and the
-    /// receiver must refuse the message.
+    /// receiver must reject the message.
     pub entries: Vec<Entry>,
     /// The commit index.
     pub commit: u64,

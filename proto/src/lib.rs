@@ -1,7 +1,7 @@
 //! Generated protobuf types: the etcd v3 API, the protocol between nodes, and the commands in the
 //! log.
 //!
-//! The modules correspond to the packages of the `.proto` files in this crate's folder. With the
+//! The modules correspond to the packages of the `.proto` files in this crate's directory. With the
 //! feature `grpc` they also contain the clients and servers of the services. All `bytes` fields are
 //! [`bytes::Bytes`].
 //!

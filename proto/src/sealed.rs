@@ -169,9 +169,9 @@ mod tests {
     }
 
     #[test]
-    fn a_message_without_a_whole_checksum_is_refused() {
-        let refused = StreamChecksum::default().open(&[1, 2, 3]).expect_err("it is too short");
-        assert_eq!(refused, ChecksumError::TooShort { bytes: 3 });
-        assert!(refused.to_string().contains("3 bytes"), "{refused}");
+    fn a_message_without_a_whole_checksum_is_rejected() {
+        let rejected = StreamChecksum::default().open(&[1, 2, 3]).expect_err("it is too short");
+        assert_eq!(rejected, ChecksumError::TooShort { bytes: 3 });
+        assert!(rejected.to_string().contains("3 bytes"), "{rejected}");
     }
 }

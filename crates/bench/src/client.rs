@@ -30,7 +30,7 @@ use tower_service::Service;
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// The largest accepted response, in bytes: a page of a read of all keys.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A connection to one node, or one to each of several.
 #[derive(Clone, Debug)]
@@ -66,7 +66,7 @@ impl Connection {
 
     fn with_channel(channel: Channel) -> Self {
         Self {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_ANSWER_BYTES),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES),
             maintenance: MaintenanceClient::new(channel.clone()),
             cluster: ClusterClient::new(channel),
         }
@@ -77,7 +77,7 @@ impl Connection {
     /// # Errors
     ///
     /// The node's error, or `DeadlineExceeded` after the limit. The write may have been applied, or
-    /// may still be applied later, unless the node refused it before proposing it.
+    /// may still be applied later, unless the node rejected it before proposing it.
     pub async fn put(
         &mut self,
         request: PutRequest,

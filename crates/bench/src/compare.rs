@@ -46,8 +46,8 @@ pub struct Comparison {
     pub rounds: u8,
     /// How long each load lasts.
     pub duration: Duration,
-    /// The folder for temporary data folders.
-    pub folder: PathBuf,
+    /// The directory for temporary data directories.
+    pub directory: PathBuf,
 }
 
 /// Why a comparison failed.
@@ -61,16 +61,18 @@ pub enum CompareError {
         /// What went wrong.
         reason: String,
     },
-    /// The data folder is not on a disk.
+    /// The data directory is not on a disk.
     #[error(
-        "{0} is in memory, where a sync costs nothing: name a folder on a disk with --data-dir"
+        "{0} is in memory, where a sync costs nothing: name a directory on a disk with --data-dir"
     )]
     InMemory(String),
-    /// A data folder cannot be created.
-    #[error("no folder can be created in {folder}: {reason}; name another one with --data-dir")]
-    NoFolder {
+    /// A data directory cannot be created.
+    #[error(
+        "no directory can be created in {directory}: {reason}; name another one with --data-dir"
+    )]
+    NoDirectory {
         /// Where.
-        folder: String,
+        directory: String,
         /// The system's error.
         reason: String,
     },
@@ -92,7 +94,7 @@ pub async fn run(
     comparison: &Comparison,
     mut progress: impl FnMut(&str),
 ) -> Result<Table, CompareError> {
-    check_is_on_disk(&comparison.folder)?;
+    check_is_on_disk(&comparison.directory)?;
     let Comparison { balsa, etcd, rounds, .. } = comparison;
     let mut table = Table::new([
         format!("{} {}", balsa.name, version(balsa)?),
@@ -116,14 +118,15 @@ async fn run_once(
     comparison: &Comparison,
     program: &Program,
 ) -> Result<Vec<(&'static Phase, Measure)>, CompareError> {
-    let folder = TempDir::with_prefix_in("kvbench-", &comparison.folder).map_err(|error| {
-        let folder = comparison.folder.display().to_string();
-        CompareError::NoFolder { folder, reason: error.to_string() }
-    })?;
+    let directory =
+        TempDir::with_prefix_in("kvbench-", &comparison.directory).map_err(|error| {
+            let directory = comparison.directory.display().to_string();
+            CompareError::NoDirectory { directory, reason: error.to_string() }
+        })?;
     let mut cluster = Cluster::new(&Options {
         program: program.path.clone(),
         nodes: comparison.nodes,
-        folder: folder.path().to_owned(),
+        directory: directory.path().to_owned(),
         args: vec![],
         env: vec![],
     });
@@ -144,7 +147,7 @@ async fn run_once(
         for phase in BENCHMARK_PHASES {
             let plan = phase.plan(cluster.endpoints(), comparison.duration);
             let plan = Plan { pids: pids.clone(), ..plan };
-            let log = folder.path().join(phase.name);
+            let log = directory.path().join(phase.name);
             measures.push((phase, load::run_benchmark(benchmark, &plan, log)?));
         }
     }
@@ -172,11 +175,11 @@ fn version(program: &Program) -> Result<String, CompareError> {
     word.map(str::to_owned).ok_or_else(|| failed(format!("no line begins with {}", program.name)))
 }
 
-fn check_is_on_disk(folder: &Path) -> Result<(), CompareError> {
-    let name = || folder.display().to_string();
-    let no_folder = |reason: String| CompareError::NoFolder { folder: name(), reason };
-    fs::create_dir_all(folder).map_err(|error| no_folder(error.to_string()))?;
-    let file_system = rustix::fs::statfs(folder).map_err(|errno| no_folder(errno.to_string()))?;
+fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
+    let name = || directory.display().to_string();
+    let no_dir = |reason: String| CompareError::NoDirectory { directory: name(), reason };
+    fs::create_dir_all(directory).map_err(|error| no_dir(error.to_string()))?;
+    let file_system = rustix::fs::statfs(directory).map_err(|errno| no_dir(errno.to_string()))?;
     if file_system.f_type == TMPFS { Err(CompareError::InMemory(name())) } else { Ok(()) }
 }
 
@@ -526,11 +529,11 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_in_memory_is_refused() {
+    fn a_disk_in_memory_is_rejected() {
         let error = check_is_on_disk(Path::new("/dev/shm")).expect_err("is a tmpfs");
         assert!(error.to_string().contains("--data-dir"), "{error}");
-        let folder = tempfile::tempdir_in(".").expect("a folder");
-        check_is_on_disk(folder.path()).expect("the sources are on a disk");
+        let directory = tempfile::tempdir_in(".").expect("a directory");
+        check_is_on_disk(directory.path()).expect("the sources are on a disk");
     }
 
     #[test]

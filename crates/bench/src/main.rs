@@ -105,7 +105,7 @@ struct CompareArgs {
     /// How many seconds each load lasts, except those of benchmark, which has 60,000 calls
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "5")]
     duration: Duration,
-    /// The folder for the nodes' temporary data; must be on a disk, not in memory
+    /// The directory for the nodes' temporary data; must be on a disk, not in memory
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
     /// Exit with code 1 if a bound is not met
@@ -191,7 +191,7 @@ impl CompareArgs {
             nodes: self.nodes.into(),
             rounds: self.rounds,
             duration: self.duration,
-            folder: self.data_dir,
+            directory: self.data_dir,
         }
     }
 }
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_are_refused() {
+    fn wrong_arguments_are_rejected() {
         assert!(parse("put").expect_err("has no end").contains("required"));
         assert!(parse("put --total 1 --duration 1").is_err());
         assert!(parse("put --duration 0").expect_err("no time").contains("more than 0"));

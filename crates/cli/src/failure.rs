@@ -231,7 +231,7 @@ fn is_not_done(error: &(dyn Error + 'static)) -> bool {
         // The request was still in the queue when the connection broke.
         return error.is_canceled();
     }
-    // A stream that the server refused was not processed (RFC 9113, section 8.7).
+    // A stream that the server rejected was not processed (RFC 9113, section 8.7).
     error.downcast_ref::<h2::Error>().is_some_and(|error| {
         error.is_remote() && error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM)
     })
@@ -282,8 +282,8 @@ mod tests {
 
     #[test]
     fn requests_that_were_not_sent_are_recognized() {
-        let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-        let status = Status::from_error(Box::new(ConnectError(Box::new(refused()))));
+        let rejected = || io::Error::from(io::ErrorKind::ConnectionRefused);
+        let status = Status::from_error(Box::new(ConnectError(Box::new(rejected()))));
         assert!(
             matches!(ConnectionError::of(&status), Some(ConnectionError::NotDone(_))),
             "{status:?}"

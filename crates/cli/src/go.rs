@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_strings_are_refused() {
+    fn malformed_strings_are_rejected() {
         for text in [
             "",
             "k",

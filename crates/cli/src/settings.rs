@@ -389,7 +389,7 @@ fn variable(prefix: &str, flag: &str) -> String {
 /// The variable with the path of the configuration file.
 pub const CONFIG_VARIABLE: &str = "KVCTL_CONFIG";
 
-/// The default path of the file in the user's configuration folder.
+/// The default path of the file in the user's configuration directory.
 const CONFIG_PATH: &str = "kvctl/config.yaml";
 
 /// The keys that the file may have.
@@ -443,10 +443,10 @@ impl ConfigFile {
             return ConfigFile::parse(&path, &text.map_err(|error| unreadable(&path, &error))?);
         }
         let home = variable("HOME").map(|home| Path::new(&home).join(".config"));
-        let Some(folder) = variable("XDG_CONFIG_HOME").map(PathBuf::from).or(home) else {
+        let Some(directory) = variable("XDG_CONFIG_HOME").map(PathBuf::from).or(home) else {
             return Ok(ConfigFile::default());
         };
-        let path = folder.join(CONFIG_PATH);
+        let path = directory.join(CONFIG_PATH);
         match std::fs::read_to_string(&path) {
             Ok(text) => ConfigFile::parse(&path, &text),
             Err(error) if is_absent(&error) => Ok(ConfigFile::default()),
@@ -522,7 +522,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
         .with_hint(format_args!("--config or {CONFIG_VARIABLE} names the file"))
 }
 
-/// Whether the file or its folder does not exist.
+/// Whether the file or its directory does not exist.
 fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
@@ -593,8 +593,8 @@ mod tests {
 
     #[test]
     fn the_environment_wins_over_the_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("config.yaml");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("config.yaml");
         std::fs::write(&path, "endpoints: [f:1, f:2]\nhex: true\ndial-timeout: 7s\n")
             .expect("a file");
         let path = path.to_str().expect("a path in UTF-8");
@@ -613,15 +613,15 @@ mod tests {
 
     #[test]
     fn errors_in_the_file_are_reported() {
-        let folder = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(folder.path().join("kvctl")).expect("a folder");
-        let path = folder.path().join("kvctl/config.yaml");
+        let directory = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(directory.path().join("kvctl")).expect("a directory");
+        let path = directory.path().join("kvctl/config.yaml");
         for (text, message) in [
             ("hex: true\ndial-timeout: soon\n", "config.yaml, line 2: dial-timeout: "),
             ("hex: true\n\nendpont: a:1\n", "config.yaml, line 3: unknown key \"endpont\""),
         ] {
             std::fs::write(&path, text).expect("a file");
-            let home = folder.path().to_str().expect("a path in UTF-8");
+            let home = directory.path().to_str().expect("a path in UTF-8");
             let failure = resolve(&Globals::default(), &[("XDG_CONFIG_HOME", home)]);
             let failure = failure.expect_err(message);
             assert!(failure.message().contains(message), "{failure:?}");

@@ -195,15 +195,15 @@ const HEADERS: u8 = 1;
 /// An empty SETTINGS frame.
 const SETTINGS: [u8; HEADER_BYTES] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 /// A RST_STREAM frame for the first stream with the code REFUSED_STREAM.
-const REFUSAL: [u8; HEADER_BYTES + 4] = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
+const REJECTION: [u8; HEADER_BYTES + 4] = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
 
 /// What a faulty server does with the first request of each connection.
 #[derive(Clone, Copy)]
 enum Behaviour {
     /// It closes the connection, as if its process was killed.
     Closes,
-    /// It refuses the request.
-    Refuses,
+    /// It rejects the request.
+    Rejects,
     /// It does not respond before the timeout.
     Hangs,
 }
@@ -251,7 +251,7 @@ fn serve(
             requests.fetch_add(1, Ordering::SeqCst);
             match behaviour {
                 Behaviour::Closes => return Ok(()),
-                Behaviour::Refuses => stream.write_all(&REFUSAL)?,
+                Behaviour::Rejects => stream.write_all(&REJECTION)?,
                 Behaviour::Hangs => {}
             }
         }
@@ -292,7 +292,7 @@ fn a_write_that_may_have_been_done_is_not_retried() {
 
 #[test]
 fn a_write_that_was_certainly_not_done_is_retried() {
-    let faulty = FaultyServer::start(Behaviour::Refuses);
+    let faulty = FaultyServer::start(Behaviour::Rejects);
     let host = address();
     let _node = Node::start(&host);
     let endpoints = [faulty.endpoint.clone(), endpoint(&host)];
@@ -358,8 +358,8 @@ fn other_protocols_are_recognized() {
 
 #[test]
 fn a_server_on_a_unix_socket_is_reached() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("a.sock");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("a.sock");
     let listener = UnixListener::bind(&path).expect("the path is free");
     let http1 = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
     thread::spawn(move || {
@@ -388,7 +388,7 @@ fn a_malformed_endpoint_is_an_immediate_error() {
 }
 
 #[test]
-fn endless_input_is_refused() {
+fn endless_input_is_rejected() {
     let endless = std::fs::File::open("/dev/zero").expect("every system has it");
     let mut command = kvctl();
     command.args(["put", "a", "--endpoints", &format!("{}:2379", address())]);
@@ -407,8 +407,8 @@ fn endless_input_is_refused() {
 
 #[test]
 fn an_unknown_setting_in_the_config_file_is_named() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("config.yaml");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("config.yaml");
     std::fs::write(&path, "endpoints: 127.0.0.1:1\nhexx: true\n").expect("a file");
     let get = run_command(kvctl().args(["get", "a"]).env("KVCTL_CONFIG", &path));
     assert_eq!(get.code, Some(128), "{}", get.stderr);

@@ -1,11 +1,11 @@
-//! Alarms: a problem of one member that makes all members refuse writes until it is solved.
+//! Alarms: a problem of one member that makes all members reject writes until it is solved.
 //!
-//! | alarm | refuses |
+//! | alarm | rejects |
 //! |---|---|
 //! | `NOSPACE` | puts, transactions that may put, and new leases |
 //! | `CORRUPT` | every write and every compaction, except that leases can be renewed |
 //!
-//! Alarms are part of the state. So every replica refuses the same commands, and alarms survive
+//! Alarms are part of the state. So every replica rejects the same commands, and alarms survive
 //! restarts. A member raises its own alarm when it is short of space, and clears it when there is
 //! enough again. An alarm that an operator has raised is only cleared by an operator.
 

@@ -12,7 +12,7 @@
 //! node calls `run` on a timer and proposes the result. The simulator does the same in simulated
 //! time.
 //!
-//! A job does not get the outcome of its proposal, which may be lost, late or refused. The next run
+//! A job does not get the outcome of its proposal, which may be lost, late or rejected. The next run
 //! sees in the state whether the proposal was applied. If not, the job proposes again.
 //!
 //! To add a job:
@@ -139,9 +139,9 @@ pub struct SpaceUsage {
     pub temporary: u64,
     /// The size of the state.
     pub state: u64,
-    /// The size of the largest put that was refused since the last run because it did not fit into
+    /// The size of the largest put that was rejected since the last run because it did not fit into
     /// the quota; 0 if there was none.
-    pub refused: u64,
+    pub rejected: u64,
     /// The maximum size of the state. `None`: no limit but the disk.
     pub quota: Option<u64>,
 }
@@ -156,15 +156,15 @@ pub enum Shortage {
 }
 
 impl SpaceUsage {
-    /// Why puts must be refused, if they must. To clear a raised alarm, more space must be free
+    /// Why puts must be rejected, if they must. To clear a raised alarm, more space must be free
     /// than to avoid raising it, so that small changes do not toggle it.
     pub fn shortage(&self, is_raised: bool) -> Option<Shortage> {
-        let SpaceUsage { free, reserve, temporary, state, refused, quota } = *self;
+        let SpaceUsage { free, reserve, temporary, state, rejected, quota } = *self;
         // If the free space is unknown, no alarm is raised.
         if free.is_some_and(|free| free < reserve + temporary) {
             return Some(Shortage::Disk);
         }
-        if quota.is_some_and(|quota| state.saturating_add(refused) >= quota) {
+        if quota.is_some_and(|quota| state.saturating_add(rejected) >= quota) {
             return Some(Shortage::Quota);
         }
         if !is_raised {
@@ -183,7 +183,7 @@ impl SpaceUsage {
 /// operator has raised stays until an operator clears it.
 ///
 /// A member that needs a snapshot gets no entries until the snapshot is installed. Until then,
-/// other members' puts do not fill its disk, so its alarm must not make them refuse puts.
+/// other members' puts do not fill its disk, so its alarm must not make them reject puts.
 #[derive(Debug)]
 pub struct SpaceAlarm {
     alarm: Alarm,
@@ -323,7 +323,7 @@ mod tests {
         reserve: 100,
         temporary: 0,
         state: 0,
-        refused: 0,
+        rejected: 0,
         quota: None,
     };
     /// So much space is free that no alarm is raised, but a raised one is not cleared.
@@ -356,10 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_put_must_fit_into_the_quota_with_the_state() {
-        let space = SpaceUsage { state: 500, refused: 499, quota: Some(1000), ..ENOUGH };
+    fn a_rejected_put_must_fit_into_the_quota_with_the_state() {
+        let space = SpaceUsage { state: 500, rejected: 499, quota: Some(1000), ..ENOUGH };
         assert_eq!((space.shortage(false), space.shortage(true)), (None, None));
-        let space = SpaceUsage { refused: 500, ..space };
+        let space = SpaceUsage { rejected: 500, ..space };
         assert_eq!(space.shortage(false), Some(Shortage::Quota));
         assert_eq!(space.shortage(true), Some(Shortage::Quota));
     }

@@ -1,5 +1,5 @@
 //! Checks requests before they are proposed or served. These checks do not need the state. They
-//! refuse the same requests as etcd. If a request has several errors, they return the same one as
+//! reject the same requests as etcd. If a request has several errors, they return the same one as
 //! etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use crate::request::{
     DeleteRangeRequest, GrantLeaseRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// The maximum depth of nested transactions. Deeper ones are refused as having too many operations,
+/// The maximum depth of nested transactions. Deeper ones are rejected as having too many operations,
 /// since they could not be decoded from the log.
 pub const MAX_TXN_DEPTH: u32 = 32;
 
@@ -122,7 +122,7 @@ struct WrittenKeys {
 ///
 /// The rule is etcd's, with its corner cases, because clients rely on them:
 ///
-/// - Two puts of a key, or a put and a deletion that covers it, are refused in one list of steps,
+/// - Two puts of a key, or a put and a deletion that covers it, are rejected in one list of steps,
 ///   including nested transactions. Deletions may overlap. The same key may be in both branches of
 ///   a transaction, since only one of them runs.
 /// - The puts of a nested transaction are checked against the deletions of the list that contains

@@ -4,7 +4,7 @@ use raft_storage::StorageError;
 
 use crate::auth::AuthError;
 
-/// Why a request is refused. Every node refuses it in the same way. The messages are exactly
+/// Why a request is rejected. Every node rejects it in the same way. The messages are exactly
 /// etcd's, because clients compare them. Each description ends with the gRPC status of the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum KvError {
@@ -86,7 +86,7 @@ pub enum KvError {
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The request is refused.
+    /// The request is rejected.
     #[error(transparent)]
     Request(#[from] KvError),
     /// The transaction writes, so it has to go through the log.
@@ -100,7 +100,7 @@ pub enum ReadError {
     Cancelled,
 }
 
-/// Why an operation inside the crate failed: it is refused, or the disk failed.
+/// Why an operation inside the crate failed: it is rejected, or the disk failed.
 #[derive(Debug)]
 pub(crate) enum Failed {
     Request(KvError),

@@ -21,7 +21,7 @@
 //!
 //! **[Watches](watch)** return the changes of keys.
 //!
-//! **Alarms** are part of the state. While a member is short of space, all replicas refuse puts.
+//! **Alarms** are part of the state. While a member is short of space, all replicas reject puts.
 //!
 //! **Leases** are part of the state, with their keys. The leader measures their time, and proposes
 //! to delete those that have expired.

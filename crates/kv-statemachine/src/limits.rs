@@ -10,7 +10,7 @@
 //! | deletion | what it deletes becomes history | [`MAX_TOUCHED_BYTES`] |
 //! | transaction that writes | what it compares, deletes and replaces | [`MAX_TOUCHED_BYTES`] in total |
 //! | | values that it writes again (`ignore_value`) | [`MAX_REWRITTEN_BYTES`] of them |
-//! | write | what is read for its response, if a client waits for it | [`MAX_ANSWER_BYTES`] |
+//! | write | what is read for its response, if a client waits for it | [`MAX_RESPONSE_BYTES`] |
 //! | transaction that only reads | what it compares and reads, on one replica | [`MAX_TOUCHED_BYTES`] |
 //! | each of them | scans, which may skip many deleted keys | [`MAX_SCANS`] |
 //! | put with a lease | the end of the lease deletes all its keys | [`MAX_LEASE_BYTES`] of them |
@@ -20,8 +20,8 @@
 //! | change of users or roles | the rows of the role or of its users are replaced | none: only `root` may do it |
 //! | member's attributes, change of members | one row is replaced | its own size |
 //!
-//! A command touches the same keys on all replicas. If they are too many, all replicas refuse it,
-//! and it changes nothing. Usually the node that received the request refuses it earlier, before it
+//! A command touches the same keys on all replicas. If they are too many, all replicas reject it,
+//! and it changes nothing. Usually the node that received the request rejects it earlier, before it
 //! is in the log.
 
 /// How many bytes of keys and values one request may compare, delete, replace or, if it writes
@@ -43,7 +43,7 @@ pub const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 /// How many bytes of keys and values may be read for the response to a write, by ranges and by
 /// `prev_kv`. Each key counts [`READ_ROW_OVERHEAD`] more. The apply thread reads them, and only if
 /// a client waits for the response.
-pub const MAX_ANSWER_BYTES: u64 = 64 << 20;
+pub const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
 /// How much a key that is read counts in addition to its key and value.
 pub const READ_ROW_OVERHEAD: u64 = 128;

@@ -165,7 +165,7 @@ impl KvStateMachine {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Reply, StorageError> {
-        // Also for a command that is refused: an older release could not read it in the log.
+        // Also for a command that is rejected: an older release could not read it in the log.
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, applied, caller, operation, reads) {
             Ok(response) => Ok(response),
@@ -238,7 +238,7 @@ impl KvStateMachine {
                 Ok(Response::Auth)
             }
             Operation::Login { token_hash } => {
-                auth::refuse_if(!writer.auth.status().is_enabled, AuthError::NotEnabled)?;
+                auth::reject_if(!writer.auth.status().is_enabled, AuthError::NotEnabled)?;
                 let (index, token_hash) = (at.index, &token_hash[..]);
                 self.reader.report(AuthEvent::Login { index, caller, token_hash });
                 Ok(Response::Login(index))
@@ -379,7 +379,7 @@ impl StateMachine for KvStateMachine {
 
 /// Applies a compaction.
 ///
-/// A compaction to revision *c* takes effect immediately: later reads below *c* are refused, and
+/// A compaction to revision *c* takes effect immediately: later reads below *c* are rejected, and
 /// hashes leave out versions that ended at or below it. The rows are removed later, a bounded
 /// number at a time, so that no command waits for it. The progress of the removal affects no
 /// response and no hash, so replicas may differ in it.

@@ -1,6 +1,6 @@
 //! Measures what a write costs beyond its own size, before it is in the log.
 //!
-//! Every replica refuses a write that costs too much, but has to read the keys to find that
+//! Every replica rejects a write that costs too much, but has to read the keys to find that
 //! out. So the node that got the request measures the write first, in its own state. The
 //! replicas still check it: the state may have changed when the write is applied.
 
@@ -70,7 +70,7 @@ fn values_read(range: &KeyRange) -> u64 {
     if range.is_single() { 1 } else { u64::MAX }
 }
 
-/// Measures a write, and refuses it if it costs too much.
+/// Measures a write, and rejects it if it costs too much.
 pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<WriteCost, Failed> {
     let of_step = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let txn = match operation {

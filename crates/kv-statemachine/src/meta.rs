@@ -141,7 +141,7 @@ pub(crate) fn format(view: &dyn StateView) -> Result<u32, StorageError> {
     row.as_ref().try_get_u32().map_err(|_| corrupt("meta", FORMAT_KEY))
 }
 
-/// Raises the format version of the store, unless it is this one or newer. Older releases refuse
+/// Raises the format version of the store, unless it is this one or newer. Older releases reject
 /// the store from then on.
 pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), StorageError> {
     if version > FIRST_FORMAT && version > format(overlay)? {
@@ -156,8 +156,8 @@ pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), St
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
     let found = format(view)?;
     if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
-        return Err(StorageError::Refused {
-            folder: "the key-value state".to_owned(),
+        return Err(StorageError::Rejected {
+            directory: "the key-value state".to_owned(),
             why: format!(
                 "it has format {found}, this version reads formats {FIRST_FORMAT} to \
                  {LAST_FORMAT}: run the version that wrote it"

@@ -58,7 +58,7 @@ pub enum Operation {
 impl Operation {
     /// The format version that a member must know to apply this command (docs/upgrades.md). A node
     /// proposes the command only if all members know that version. When it is applied, the state
-    /// gets that version, and older releases refuse the state.
+    /// gets that version, and older releases reject the state.
     pub fn format_version(&self) -> u32 {
         match self {
             Operation::Put(_)

@@ -21,7 +21,7 @@ use crate::counts::Counts;
 use crate::error::{Failed, KvError, ReadError};
 use crate::lease::{self, LeaseGrowth, LeaseTotals};
 use crate::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_ANSWER_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
+    CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
     READ_ROW_OVERHEAD, SMALL_READ_BYTES, UNCOUNTED_STEPS,
 };
 use crate::mvcc::overlay::Overlay;
@@ -54,7 +54,7 @@ pub(crate) enum ResponseReads {
 impl ResponseReads {
     pub fn new(is_awaited: bool) -> ResponseReads {
         if is_awaited {
-            ResponseReads::Within(ReadBudget::of(MAX_ANSWER_BYTES))
+            ResponseReads::Within(ReadBudget::of(MAX_RESPONSE_BYTES))
         } else {
             ResponseReads::Skip
         }
@@ -80,7 +80,7 @@ impl ResponseReads {
             }
             Err(Failed::Storage(error)) => Err(error),
             // A transaction must not be applied in part.
-            Err(Failed::Request(error)) => panic!("a checked range was refused: {error}"),
+            Err(Failed::Request(error)) => panic!("a checked range was rejected: {error}"),
         }
     }
 
@@ -179,7 +179,7 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<b
         }
         checked => checked?,
     }
-    let mut budget = ReadBudget::of(MAX_ANSWER_BYTES);
+    let mut budget = ReadBudget::of(MAX_RESPONSE_BYTES);
     read_within(before, &mut budget, READ_ROW_OVERHEAD, |before| {
         taken.try_each(request, &mut |step| match step {
             RequestOp::Range(request) => match range(before, request) {
@@ -195,7 +195,7 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<b
             _ => Ok(()),
         })
     })?;
-    Ok(MAX_ANSWER_BYTES - budget.bytes <= SMALL_READ_BYTES)
+    Ok(MAX_RESPONSE_BYTES - budget.bytes <= SMALL_READ_BYTES)
 }
 
 /// Executes a read-only transaction.

@@ -18,16 +18,16 @@ fn replicas_apply_any_command_equally() {
 }
 
 #[test]
-fn any_state_is_installed_or_refused() {
+fn any_state_is_installed_or_rejected() {
     without_fuzzer::run("installations", 1000, commands::snapshot_installations);
 }
 
 #[test]
-fn any_request_is_refused_or_is_the_same_after_decoding() {
+fn any_request_is_rejected_or_is_the_same_after_decoding() {
     without_fuzzer::run("requests", 5000, requests::requests);
 }
 
 #[test]
-fn any_backup_is_imported_or_refused() {
+fn any_backup_is_imported_or_rejected() {
     without_fuzzer::run("backups", 2000, commands::backups);
 }

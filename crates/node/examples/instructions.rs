@@ -26,9 +26,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut counts = std::env::args().skip(1).map(|count| count.parse::<usize>());
     let (puts, gets) = (counts.next().ok_or("PUTS?")??, counts.next().ok_or("GETS?")??);
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let node = Node::builder()
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .state_in_memory()
         .heartbeat_interval(HEARTBEAT_INTERVAL)
         .election_timeout(2 * HEARTBEAT_INTERVAL)

@@ -38,9 +38,9 @@ pub use kv_statemachine::{
 };
 #[cfg(feature = "node")]
 pub use node::{
-    Alarm, AlarmKind, AuthSettings, AutoCompaction, Backup, ChangePolicy, ChangeRefusal, Client,
+    Alarm, AlarmKind, AuthSettings, AutoCompaction, Backup, ChangePolicy, ChangeRejection, Client,
     ClientLimits, Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver,
-    Error, FormatVersions, Founder, Header, HeldLease, HeldLock, KvSettings, LeaseCounts,
+    Error, FormatVersions, Header, HeldLease, HeldLock, InitialMember, KvSettings, LeaseCounts,
     LeaseTime, ListenAddress, MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus,
     Replicated, ReplicatedNode, ReplicationError, RestoreError, RestoreSource, Restored,
     StartError, TransportFactory, Watch, cluster_id, member_id,

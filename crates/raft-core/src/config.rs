@@ -49,7 +49,7 @@ pub struct Limits {
     pub inflight_messages: u64,
     /// Bytes of entries in flight to one follower. One append message is always allowed.
     pub inflight_bytes: u64,
-    /// Bytes of entries that the leader has not applied yet, committed or not. It refuses proposals
+    /// Bytes of entries that the leader has not applied yet, committed or not. It rejects proposals
     /// that would exceed this limit; one proposal is always allowed. A follower accepts no more
     /// entries while its state machine is behind, and the entries in memory have more bytes than
     /// this and [`Limits::cached_bytes`] together.
@@ -61,7 +61,7 @@ pub struct Limits {
     pub cached_entries: u64,
     /// Bytes of these entries.
     pub cached_bytes: u64,
-    /// Reads that wait for a round of heartbeats. Further ones are refused.
+    /// Reads that wait for a round of heartbeats. Further ones are rejected.
     pub waiting_reads: u64,
     /// A snapshot is taken after this many applied entries.
     pub snapshot_entries: u64,
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_timeout_shorter_than_two_heartbeat_intervals_is_refused() {
+    fn an_election_timeout_shorter_than_two_heartbeat_intervals_is_rejected() {
         let short = Err(InvalidConfig("election_timeout must be two heartbeat intervals at least"));
         let micros = Duration::from_micros;
         assert_eq!(with_timeouts(micros(2000), micros(1000)), Ok(()));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_zero_or_too_long_are_refused() {
+    fn settings_that_are_zero_or_too_long_are_rejected() {
         let too_short = Err(InvalidConfig("heartbeat_interval must be 1 ms at least"));
         assert_eq!(with_timeouts(Duration::from_secs(1), Duration::from_micros(999)), too_short);
         let too_long = Err(InvalidConfig("election_timeout must be 50 s at most"));

@@ -10,7 +10,7 @@ use crate::entry::Entry;
 use crate::log::SnapshotMeta;
 use crate::membership::Membership;
 use crate::message::Message;
-use crate::types::{Ballot, Index, NodeId, Position, Term, Ticket, TransferId, WriteSeq};
+use crate::types::{HardState, Index, NodeId, Position, Term, Ticket, TransferId, WriteSeq};
 
 /// Something that the caller may do now.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -128,8 +128,8 @@ pub struct Write {
 /// What a [`Write`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WriteOp {
-    /// Replace the ballot.
-    Ballot(Ballot),
+    /// Replace the hard state.
+    HardState(HardState),
     /// Append consecutive entries, at least one. They replace all entries from the first one's
     /// index on.
     Append(Vec<Entry>),
@@ -143,7 +143,7 @@ pub enum WriteOp {
         from: NodeId,
         /// The transfer.
         id: TransferId,
-        /// What it covers. The log is empty after this write. The ballot stays.
+        /// What it covers. The log is empty after this write. The hard state stays.
         meta: SnapshotMeta,
     },
 }
@@ -160,18 +160,18 @@ pub enum Reply {
     /// The leadership was transferred to this node.
     Transferred(NodeId),
     /// The request was not performed and never will be. There is one exception: after
-    /// [`Refusal::TransferTimedOut`], the transfer may still happen.
-    Refused {
+    /// [`Rejection::TransferTimedOut`], the transfer may still happen.
+    Rejected {
         /// Why.
-        reason: Refusal,
+        reason: Rejection,
         /// The leader, if known.
         leader: Option<NodeId>,
     },
 }
 
-/// Why a request was refused.
+/// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Refusal {
+pub enum Rejection {
     /// Only the leader can do it. For a read on a follower: no leader is known.
     NotLeader,
     /// The leadership ended, or changed, while the request waited.
@@ -311,19 +311,19 @@ impl fmt::Display for StepDownReason {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NotLeader => f.write_str("not leader"),
-            Refusal::LeadershipLost => f.write_str("leadership lost"),
-            Refusal::Transferring => f.write_str("leadership is being transferred"),
-            Refusal::Overloaded => f.write_str("overloaded"),
-            Refusal::ChangeInProgress => {
+            Rejection::NotLeader => f.write_str("not leader"),
+            Rejection::LeadershipLost => f.write_str("leadership lost"),
+            Rejection::Transferring => f.write_str("leadership is being transferred"),
+            Rejection::Overloaded => f.write_str("overloaded"),
+            Rejection::ChangeInProgress => {
                 f.write_str("an earlier change or the leader's first entry is not committed yet")
             }
-            Refusal::InvalidChange(why) => write!(f, "invalid change: {why}"),
-            Refusal::BadTransferTarget => f.write_str("bad transfer target"),
-            Refusal::TransferTimedOut => f.write_str("transfer timed out"),
+            Rejection::InvalidChange(why) => write!(f, "invalid change: {why}"),
+            Rejection::BadTransferTarget => f.write_str("bad transfer target"),
+            Rejection::TransferTimedOut => f.write_str("transfer timed out"),
         }
     }
 }
@@ -334,10 +334,10 @@ impl fmt::Display for Reply {
             Reply::Accepted(position) => write!(f, "accepted {position}"),
             Reply::ReadAt(index) => write!(f, "read at {index}"),
             Reply::Transferred(to) => write!(f, "transferred to {to}"),
-            Reply::Refused { reason, leader: Some(leader) } => {
-                write!(f, "refused: {reason}, leader {leader}")
+            Reply::Rejected { reason, leader: Some(leader) } => {
+                write!(f, "rejected: {reason}, leader {leader}")
             }
-            Reply::Refused { reason, leader: None } => write!(f, "refused: {reason}"),
+            Reply::Rejected { reason, leader: None } => write!(f, "rejected: {reason}"),
         }
     }
 }
@@ -345,7 +345,7 @@ impl fmt::Display for Reply {
 impl fmt::Display for WriteOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WriteOp::Ballot(ballot) => write!(f, "ballot {ballot}"),
+            WriteOp::HardState(hard_state) => write!(f, "hard state {hard_state}"),
             WriteOp::Append(entries) => {
                 f.write_str("append [")?;
                 for (i, entry) in entries.iter().enumerate() {

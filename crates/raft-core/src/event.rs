@@ -125,7 +125,7 @@ pub enum Event {
         /// How it ended.
         delivery: Delivery,
     },
-    /// The peer's process has ended: all its connections are closed, and a redial was refused or
+    /// The peer's process has ended: all its connections are closed, and a redial was rejected or
     /// reached a new process (docs/rules.md, rule 4).
     PeerGone {
         /// The peer.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::effect::{Effect, Effects, Refusal, Reply, StepDownReason};
+use crate::effect::{Effect, Effects, Rejection, Reply, StepDownReason};
 use crate::entry::{Entry, EntryKind};
 use crate::event::Proposal;
 use crate::membership::Membership;
@@ -70,7 +70,8 @@ impl Raft {
         fx: &mut Effects,
     ) -> Index {
         let index = self.log.last_index().next();
-        let entry = Entry { term: self.ballot.term, index, kind, format, payload, request: None };
+        let entry =
+            Entry { term: self.hard_state.term, index, kind, format, payload, request: None };
         self.append_entries(vec![entry], fx);
         index
     }
@@ -164,7 +165,7 @@ impl Raft {
         let quorum_deadline = self.quorum_deadline(leader);
         if quorum_deadline <= now {
             // Check-quorum (thesis, section 6.2). Clients should find another leader, and followers
-            // must not refuse votes because of a leader that cannot commit.
+            // must not reject votes because of a leader that cannot commit.
             self.step_down(StepDownReason::QuorumLost, fx);
             return;
         }
@@ -187,7 +188,7 @@ impl Raft {
     /// Steps down and becomes a follower in the same term.
     pub(crate) fn step_down(&mut self, reason: StepDownReason, fx: &mut Effects) {
         fx.push(Effect::SteppedDown { reason, other: None });
-        self.follow_term(self.ballot.term, fx);
+        self.follow_term(self.hard_state.term, fx);
     }
 
     /// Reports that this leader steps down because it is about to adopt the higher term of another
@@ -222,19 +223,19 @@ impl Raft {
     }
 
     /// Appends a batch of commands as one write. If the batch exceeds the limit of pending bytes,
-    /// the first commands are accepted and the rest is refused.
+    /// the first commands are accepted and the rest is rejected.
     pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, fx: &mut Effects) {
         let reason = match &self.role {
-            Role::Leader(_) if self.transfer.is_some() => Some(Refusal::Transferring),
+            Role::Leader(_) if self.transfer.is_some() => Some(Rejection::Transferring),
             Role::Leader(_) => None,
-            _ => Some(Refusal::NotLeader),
+            _ => Some(Rejection::NotLeader),
         };
         if let Some(reason) = reason {
-            proposals.iter().for_each(|proposal| self.refuse(proposal.ticket, reason, fx));
+            proposals.iter().for_each(|proposal| self.reject(proposal.ticket, reason, fx));
             return;
         }
         let accepted = self.count_admissible(&proposals);
-        let term = self.ballot.term;
+        let term = self.hard_state.term;
         let mut index = self.log.last_index();
         let mut entries = Vec::with_capacity(accepted);
         let mut answers = Vec::with_capacity(accepted);
@@ -249,7 +250,7 @@ impl Raft {
             self.append_entries(entries, fx);
         }
         answers.into_iter().for_each(|answer| fx.push(answer));
-        proposals.for_each(|proposal| self.refuse(proposal.ticket, Refusal::Overloaded, fx));
+        proposals.for_each(|proposal| self.reject(proposal.ticket, Rejection::Overloaded, fx));
     }
 
     /// How many of the proposals fit the limit of pending bytes. At least one fits if nothing is
@@ -304,7 +305,7 @@ impl Raft {
         if has_planted_bug!(self.config, CommitsOlderTerms) {
             return term.is_some();
         }
-        term == Some(self.ballot.term)
+        term == Some(self.hard_state.term)
     }
 
     /// Whether the leader has committed an entry of its own term, and so knows what is committed.

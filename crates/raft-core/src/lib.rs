@@ -43,7 +43,8 @@ mod types;
 
 pub use config::{Config, InvalidConfig, Limits};
 pub use effect::{
-    Effect, Effects, Ignored, Refusal, Reply, RoleName, StepDownReason, StopReason, Write, WriteOp,
+    Effect, Effects, Ignored, Rejection, Reply, RoleName, StepDownReason, StopReason, Write,
+    WriteOp,
 };
 pub use election::Health;
 pub use entry::{Entry, EntryKind};
@@ -60,6 +61,6 @@ pub use planted::Bug;
 pub use raft::Raft;
 pub use status::{PeerState, PeerStatus, Status};
 pub use types::{
-    Ballot, Incarnation, Index, NodeId, Position, RequestId, Term, Ticket, Time, TransferId,
+    HardState, Incarnation, Index, NodeId, Position, RequestId, Term, Ticket, Time, TransferId,
     WriteSeq,
 };

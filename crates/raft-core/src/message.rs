@@ -56,7 +56,7 @@ pub enum Body {
     },
     /// The follower's log does not hold the entry `prev` of the append.
     AppendRejected {
-        /// The `prev.index` of the refused append.
+        /// The `prev.index` of the rejected append.
         prev: Index,
         /// The last entry up to `prev` whose term is at most that of `prev`. No entry after it can
         /// match the leader's log.
@@ -207,7 +207,7 @@ impl fmt::Display for Body {
             Body::ReadIndexReply { id, index: Some(index) } => {
                 write!(f, "ReadIndexReply {id} index={index}")
             }
-            Body::ReadIndexReply { id, index: None } => write!(f, "ReadIndexReply {id} refused"),
+            Body::ReadIndexReply { id, index: None } => write!(f, "ReadIndexReply {id} rejected"),
             Body::SnapshotAck { id, matched } => write!(f, "SnapshotAck {id} matched={matched}"),
         }
     }

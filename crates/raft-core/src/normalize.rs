@@ -37,7 +37,7 @@ impl Raft {
                 follower.reads.reset_time();
             }
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => {
-                campaign.ballot_write = campaign.ballot_write.relative_to(persisted);
+                campaign.hard_state_write = campaign.hard_state_write.relative_to(persisted);
             }
             Role::Leader(leader) => {
                 leader.heartbeat_at = Time(0);

@@ -40,14 +40,14 @@ pub enum Bug {
     /// Messages of an older term are not answered, so that their sender never learns
     /// the term (etcd#8243, etcd#8501, openraft#1796).
     SilentToOldTerms,
-    /// Votes are refused in a term that had a leader, even if the leader is gone (etcd#9586).
+    /// Votes are rejected in a term that had a leader, even if the leader is gone (etcd#9586).
     RemembersDeadLeader,
     /// Stepping down within a term clears the vote given in it (CCF#8094).
     StepDownForgetsVote,
     /// Term and vote are two writes, the vote first: a crash between them leaves the
     /// new vote in the old term (hashicorp/raft#661).
     VoteBeforeTerm,
-    /// A candidate asks for votes, and counts its own, before its ballot is durable
+    /// A candidate asks for votes, and counts its own, before its hard state is durable
     /// (valkey#3887).
     CandidateBeforeDurable,
     /// Reads are confirmed before the leader has committed an entry of its own term
@@ -61,7 +61,7 @@ pub enum Bug {
     CommitsUnverified,
     /// An append ends the log: entries after it are removed, even if they match (redpanda#17895).
     AppendEndsLog,
-    /// An append after an entry that was compacted away is refused as a conflict (openraft#511).
+    /// An append after an entry that was compacted away is rejected as a conflict (openraft#511).
     CompactedIsConflict,
     /// An acknowledgement counts for all that was sent, not only for its append (CCF#6016).
     AcknowledgesAllSent,
@@ -87,7 +87,7 @@ pub enum Bug {
     CacheNotCut,
     /// A leader without a vote in the committed membership does not step down (etcd#11038).
     RemovedLeaderStays,
-    /// Nodes campaign without a pre-vote, and do not refuse votes because of a healthy leader.
+    /// Nodes campaign without a pre-vote, and do not reject votes because of a healthy leader.
     IgnoresHealthyLeader,
     /// Entries of earlier terms are committed by counting (Raft paper, figure 8;
     /// CCF#4472, CCF#4485).

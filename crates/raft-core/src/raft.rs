@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::apply::ApplyCursor;
 use crate::config::Config;
-use crate::effect::{Effect, Effects, Ignored, Refusal, Reply, RoleName};
+use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, RoleName};
 use crate::election::{ElectionTimer, Jitter, Transfer};
 use crate::event::Event;
 use crate::invariant::invariant;
@@ -16,7 +16,7 @@ use crate::message::{Body, Message};
 use crate::planted::has_planted_bug;
 use crate::role::{Follower, Role};
 use crate::snapshot::Snapshots;
-use crate::types::{Ballot, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
+use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
 
 /// The protocol state of one node. It is a value: it can be cloned, compared and hashed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,7 +25,7 @@ pub struct Raft {
     /// The latest time given to [`Raft::step`].
     pub(crate) now: Time,
     /// Term and vote. They may not be on the disk yet.
-    pub(crate) ballot: Ballot,
+    pub(crate) hard_state: HardState,
     pub(crate) log: Log,
     pub(crate) commit: Index,
     pub(crate) apply: ApplyCursor,
@@ -54,7 +54,7 @@ impl Raft {
         let is_alone = membership.has_quorum(|id| id == config.id);
         let timeout = config.election_timeout;
         let mut jitter = Jitter::new(config.id, config.incarnation);
-        let spread = jitter.draw(saved.ballot.term, timeout / 2);
+        let spread = jitter.draw(saved.hard_state.term, timeout / 2);
         // A sole voter campaigns immediately, since no other node can lead.
         let deadline = if is_alone { now } else { now.after(timeout + spread) };
         let commit = saved.committed.min(saved.log.last().index).max(saved.applied);
@@ -72,7 +72,7 @@ impl Raft {
         let log = log.with_planted_bug(config.planted);
         Ok(Raft {
             now,
-            ballot: saved.ballot,
+            hard_state: saved.hard_state,
             commit,
             apply: ApplyCursor::new(saved.applied),
             snapshots: Snapshots::new(saved.snapshot, purgeable),
@@ -169,11 +169,11 @@ impl Raft {
         let may_be_old = matches!(body, Body::PreVoteReply { .. })
             || (has_planted_bug!(self.config, OldAcknowledgement)
                 && matches!(body, Body::AppendAccepted { .. }));
-        if term < self.ballot.term && !may_be_old {
+        if term < self.hard_state.term && !may_be_old {
             self.answer_old_term(from, &body, fx);
             return;
         }
-        if term > self.ballot.term && adopts_term(&body) {
+        if term > self.hard_state.term && adopts_term(&body) {
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
         }
@@ -254,10 +254,10 @@ impl Raft {
         }
     }
 
-    /// Answers a request with a refusal.
-    pub(crate) fn refuse(&mut self, ticket: Ticket, reason: Refusal, fx: &mut Effects) {
+    /// Answers a request with a rejection.
+    pub(crate) fn reject(&mut self, ticket: Ticket, reason: Rejection, fx: &mut Effects) {
         let leader = self.known_leader();
-        fx.push(Effect::Answer { ticket, reply: Reply::Refused { reason, leader } });
+        fx.push(Effect::Answer { ticket, reply: Reply::Rejected { reason, leader } });
     }
 
     /// Answers a request of a lower term with this node's term.
@@ -282,7 +282,7 @@ impl Raft {
     fn visible_state(&self) -> VisibleState {
         VisibleState {
             role: self.role_name(),
-            term: self.ballot.term,
+            term: self.hard_state.term,
             leader: self.known_leader(),
             membership_version: self.log.membership_version(),
         }
@@ -309,7 +309,7 @@ impl Raft {
         let summary = self.log.summary();
         invariant!(summary.base().index <= self.commit, "what was purged is committed");
         invariant!(self.commit <= summary.last().index, "what is committed is in the log");
-        invariant!(summary.last().term <= self.ballot.term, "the log is not ahead of the term");
+        invariant!(summary.last().term <= self.hard_state.term, "the log is not ahead of the term");
         let durable = self.log.writes().durable();
         invariant!(durable <= summary.last().index, "what is durable is in the log");
         invariant!(
@@ -331,7 +331,7 @@ struct VisibleState {
 /// Whether a message of a higher term makes this node adopt the term before it handles the message.
 ///
 /// - A pre-vote does not: it promises nothing.
-/// - A vote request does not: a node with a healthy leader refuses it without adopting the term.
+/// - A vote request does not: a node with a healthy leader rejects it without adopting the term.
 ///   Other nodes adopt the term together with the vote, in one write.
 /// - `TimeoutNow` does not: a leader sends it only to a follower that is already in its term.
 fn adopts_term(body: &Body) -> bool {
@@ -412,7 +412,7 @@ impl Raft {
 
     fn message(&self, to: NodeId, body: Body) -> Message {
         assert_ne!(to, self.config.id, "a node sends itself no messages");
-        Message { from: self.config.id, to, term: self.ballot.term, body }
+        Message { from: self.config.id, to, term: self.hard_state.term, body }
     }
 }
 
@@ -440,7 +440,7 @@ impl Raft {
     }
 
     /// The election timeout has passed. A node that must not campaign forgets its leader, so that
-    /// reads that wait for it are refused and clients look for another node.
+    /// reads that wait for it are rejected and clients look for another node.
     fn on_election_timeout(&mut self, fx: &mut Effects) {
         if self.can_campaign() {
             self.campaign_if_healthy(fx);

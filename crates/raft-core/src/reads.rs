@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use crate::effect::{Effect, Effects, Ignored, Refusal, Reply};
+use crate::effect::{Effect, Effects, Ignored, Rejection, Reply};
 use crate::message::{Body, Round};
 use crate::planted::has_planted_bug;
 use crate::raft::Raft;
@@ -132,7 +132,7 @@ impl Raft {
             Role::Follower(follower) if follower.leader.is_some() => {
                 self.queue_follower_read(ticket, fx);
             }
-            _ => self.refuse(ticket, Refusal::NotLeader, fx),
+            _ => self.reject(ticket, Rejection::NotLeader, fx),
         }
     }
 
@@ -165,7 +165,7 @@ impl Raft {
         let limit = self.config.limits.waiting_reads;
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.reads.waiting.len() as u64 >= limit {
-            self.refuse_read(read, Refusal::Overloaded, fx);
+            self.reject_read(read, Rejection::Overloaded, fx);
             return;
         }
         leader.reads.waiting.push(read);
@@ -268,10 +268,10 @@ impl Raft {
         }
     }
 
-    /// Refuses a read.
-    pub(crate) fn refuse_read(&mut self, read: PendingRead, reason: Refusal, fx: &mut Effects) {
+    /// Rejects a read.
+    pub(crate) fn reject_read(&mut self, read: PendingRead, reason: Rejection, fx: &mut Effects) {
         match read.origin {
-            ReadOrigin::Local(ticket) => self.refuse(ticket, reason, fx),
+            ReadOrigin::Local(ticket) => self.reject(ticket, reason, fx),
             ReadOrigin::Peer(node, id) => {
                 self.send(node, Body::ReadIndexReply { id, index: None }, fx);
             }
@@ -327,7 +327,7 @@ impl Raft {
         let limit = self.config.limits.waiting_reads;
         let Some(follower) = self.follower() else { return };
         if follower.reads.waiting.len() as u64 >= limit {
-            self.refuse(ticket, Refusal::Overloaded, fx);
+            self.reject(ticket, Rejection::Overloaded, fx);
             return;
         }
         follower.reads.waiting.push(ticket);
@@ -386,7 +386,7 @@ impl Raft {
         for ticket in batch.tickets {
             match index {
                 Some(index) => fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(index) }),
-                None => self.refuse(ticket, Refusal::NotLeader, fx),
+                None => self.reject(ticket, Rejection::NotLeader, fx),
             }
         }
     }

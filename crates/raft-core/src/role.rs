@@ -6,8 +6,8 @@
 //!   Follower ───────────▶ PreCandidate ───────────▶ Candidate ─────▶ Leader
 //!      ▲  ▲                    │                        │              │
 //!      │  └── leader heard, ───┘                        │              │
-//!      │      refused                                   │              │
-//!      └───── leader heard, refused, higher term ───────┴── no quorum ─┘
+//!      │      rejected                                   │              │
+//!      └───── leader heard, rejected, higher term ───────┴── no quorum ─┘
 //! ```
 //!
 //! A learner is a follower without a vote in the current membership. This is derived from the
@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::effect::{Effect, Effects, Ignored, Refusal, RoleName};
+use crate::effect::{Effect, Effects, Ignored, Rejection, RoleName};
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::planted::has_planted_bug;
@@ -36,10 +36,10 @@ pub(crate) enum Role {
 /// The answers to the vote or pre-vote requests of one campaign.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Campaign {
-    /// Who granted and who refused. A candidate's own vote is added when its ballot is durable.
+    /// Who granted and who rejected. A candidate's own vote is added when its hard state is durable.
     pub(crate) votes: BTreeMap<NodeId, bool>,
-    /// The write of the candidate's ballot.
-    pub(crate) ballot_write: WriteSeq,
+    /// The write of the candidate's hard state.
+    pub(crate) hard_state_write: WriteSeq,
 }
 
 /// A follower's state. It is dropped when the term ends. The vote is not part of it, since the vote
@@ -61,9 +61,9 @@ impl Raft {
     /// Becomes a follower in `term`. A higher term is written without a vote. Within the same term
     /// the vote stays: a node that forgets it could vote twice.
     pub(crate) fn follow_term(&mut self, term: Term, fx: &mut Effects) {
-        invariant!(term >= self.ballot.term, "the term never decreases");
-        if term > self.ballot.term {
-            self.write_ballot(term, None, fx);
+        invariant!(term >= self.hard_state.term, "the term never decreases");
+        if term > self.hard_state.term {
+            self.write_hard_state(term, None, fx);
         } else if has_planted_bug!(self.config, StepDownForgetsVote) {
             self.forget_vote(fx);
         }
@@ -72,8 +72,8 @@ impl Raft {
 
     /// Forgets the vote of this term. Used by a planted bug only.
     fn forget_vote(&mut self, fx: &mut Effects) {
-        self.ballot.vote = None;
-        let write = self.log.write_ballot(self.now, self.ballot);
+        self.hard_state.vote = None;
+        let write = self.log.write_hard_state(self.now, self.hard_state);
         fx.push(Effect::Persist(write));
     }
 
@@ -97,9 +97,9 @@ impl Raft {
             verified: self.commit,
             reads: FollowerReads::default(),
         });
-        // The reads are refused after the change of the role, so that the answer does not name the
+        // The reads are rejected after the change of the role, so that the answer does not name the
         // old leader.
-        reads.into_iter().for_each(|read| self.refuse_read(read, Refusal::LeadershipLost, fx));
+        reads.into_iter().for_each(|read| self.reject_read(read, Rejection::LeadershipLost, fx));
     }
 
     /// Removes and returns the reads that still wait in the current role.
@@ -142,7 +142,7 @@ impl Raft {
         // Used by a planted bug only.
         #[cfg(feature = "planted-bugs")]
         {
-            self.election.remembered = Some(self.ballot.term);
+            self.election.remembered = Some(self.hard_state.term);
         }
         self.answer_transfer(from, fx);
         self.on_leader_contact(from, incarnation);

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use crate::entry::Entry;
 use crate::message::{Body, Message};
-use crate::types::{Ballot, Index, NodeId, Position, Term};
+use crate::types::{HardState, Index, NodeId, Position, Term};
 
 /// Election Safety: at most one node leads a term.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -48,9 +48,9 @@ impl Leaders {
 pub struct Votes(BTreeMap<(NodeId, Term), NodeId>);
 
 impl Votes {
-    /// Reports a ballot that is on a node's disk, or that the node sent ([`ballot_in`]).
-    pub fn report(&mut self, node: NodeId, ballot: Ballot) -> Result<(), String> {
-        let Ballot { term, vote: Some(vote) } = ballot else { return Ok(()) };
+    /// Reports a hard state that is on a node's disk, or that the node sent ([`hard_state_in`]).
+    pub fn report(&mut self, node: NodeId, hard_state: HardState) -> Result<(), String> {
+        let HardState { term, vote: Some(vote) } = hard_state else { return Ok(()) };
         match *self.0.entry((node, term)).or_insert(vote) {
             first if first == vote => Ok(()),
             first => Err(format!("{node} votes for {first} and for {vote} in term {term}")),
@@ -58,15 +58,15 @@ impl Votes {
     }
 }
 
-/// The ballot that the sender of a message must have on its disk. A candidate votes for
+/// The hard state that the sender of a message must have on its disk. A candidate votes for
 /// itself.
-pub fn ballot_in(message: &Message) -> Option<Ballot> {
+pub fn hard_state_in(message: &Message) -> Option<HardState> {
     let vote = match message.body {
         Body::Vote { .. } => message.from,
         Body::VoteReply { granted: true } => message.to,
         _ => return None,
     };
-    Some(Ballot { term: message.term, vote: Some(vote) })
+    Some(HardState { term: message.term, vote: Some(vote) })
 }
 
 /// Log Matching: two logs that hold an entry with the same index and term are the same up to it.
@@ -189,7 +189,8 @@ mod tests {
         let message = |to, term, body| Message { from: N1, to, term: Term(term), body };
         let granted = |to, term| message(to, term, Body::VoteReply { granted: true });
         let mut votes = Votes::default();
-        let mut report = |message| ballot_in(&message).map(|ballot| votes.report(N1, ballot));
+        let mut report =
+            |message| hard_state_in(&message).map(|hard_state| votes.report(N1, hard_state));
         assert_eq!(report(granted(N2, 5)), Some(Ok(())));
         assert_eq!(report(granted(N2, 5)), Some(Ok(())));
         let campaigns =
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(report(campaigns(6)), Some(Ok(())));
         assert!(matches!(report(campaigns(5)), Some(Err(_))), "it voted for n2");
         assert_eq!(report(message(N2, 5, Body::VoteReply { granted: false })), None);
-        assert_eq!(votes.report(N1, Ballot { term: Term(5), vote: None }), Ok(()));
+        assert_eq!(votes.report(N1, HardState { term: Term(5), vote: None }), Ok(()));
     }
 
     #[test]

@@ -263,12 +263,12 @@ impl Raft {
             self.ignore(from, reason, fx);
             return;
         }
-        if term < self.ballot.term {
+        if term < self.hard_state.term {
             fx.push(discard);
             self.send(from, Body::HigherTerm, fx);
             return;
         }
-        if term > self.ballot.term {
+        if term > self.hard_state.term {
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
         }

@@ -4,7 +4,7 @@ use crate::effect::RoleName;
 use crate::membership::Membership;
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Ballot, Index, NodeId, Position};
+use crate::types::{HardState, Index, NodeId, Position};
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -14,7 +14,7 @@ pub struct Status {
     /// Its role.
     pub role: RoleName,
     /// Term and vote. They may not be on the disk yet.
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// The leader of the term, if known.
     pub leader: Option<NodeId>,
     /// Entries up to here are committed, as far as this node knows.
@@ -74,7 +74,7 @@ impl Raft {
         Status {
             id: self.config.id,
             role: self.role_name(),
-            ballot: self.ballot,
+            hard_state: self.hard_state,
             leader: self.known_leader(),
             commit: self.commit,
             applied: self.apply.applied(),
@@ -100,7 +100,7 @@ impl Raft {
         let Status {
             id,
             role,
-            ballot,
+            hard_state,
             leader,
             commit,
             applied,
@@ -117,7 +117,7 @@ impl Raft {
         } = status;
         let mut changed = set(id, self.config.id);
         changed |= set(role, self.role_name());
-        changed |= set(ballot, self.ballot);
+        changed |= set(hard_state, self.hard_state);
         changed |= set(leader, self.known_leader());
         changed |= set(commit, self.commit);
         changed |= set(applied, self.apply.applied());

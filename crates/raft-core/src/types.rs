@@ -122,14 +122,14 @@ impl fmt::Display for Position {
 /// The term of a node and its vote in that term. It is written as one record: a crash between two
 /// records could lead to a second vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ballot {
+pub struct HardState {
     /// The latest term this node has seen.
     pub term: Term,
     /// The node it voted for in that term.
     pub vote: Option<NodeId>,
 }
 
-impl fmt::Display for Ballot {
+impl fmt::Display for HardState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.vote {
             Some(vote) => write!(f, "term {} vote {vote}", self.term),

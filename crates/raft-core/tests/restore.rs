@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Config, Effect, Effects, Entry, EntryKind, Event, Incarnation, Index, LogSummary,
+    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
     Membership, NodeId, Position, Raft, RestoreError, Saved, SnapshotMeta, Term, Time, WriteOp,
 };
 
@@ -18,9 +18,9 @@ fn saved() -> Saved {
     let membership = Membership::of_voters([1, 2, 3].map(NodeId));
     let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
     [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("they are consecutive"));
-    let ballot = Ballot { term: Term(2), vote: None };
+    let hard_state = HardState { term: Term(2), vote: None };
     let (applied, committed, snapshot) = (Index(3), Index(2), Index(2));
-    Saved { ballot, log, applied, committed, snapshot }
+    Saved { hard_state, log, applied, committed, snapshot }
 }
 
 fn restore(change: impl Fn(&mut Saved)) -> Result<Raft, RestoreError> {
@@ -32,7 +32,7 @@ fn restore(change: impl Fn(&mut Saved)) -> Result<Raft, RestoreError> {
 }
 
 #[track_caller]
-fn refuses(error: RestoreError, change: impl Fn(&mut Saved)) {
+fn rejects(error: RestoreError, change: impl Fn(&mut Saved)) {
     assert_eq!(restore(change).map(|raft| raft.status()), Err(error));
 }
 
@@ -69,28 +69,28 @@ fn known_commits_are_applied_at_once() {
 }
 
 #[test]
-fn a_state_ahead_of_the_log_is_refused() {
+fn a_state_ahead_of_the_log_is_rejected() {
     let (applied, last) = (Index(5), Index(4));
-    refuses(RestoreError::StateAheadOfLog { applied, last }, |saved| {
+    rejects(RestoreError::StateAheadOfLog { applied, last }, |saved| {
         saved.applied = applied;
     });
 }
 
 #[test]
-fn a_gap_between_state_and_log_is_refused() {
+fn a_gap_between_state_and_log_is_rejected() {
     let (applied, first) = (Index(1), Index(3));
-    refuses(RestoreError::LogBeginsTooLate { applied, first }, |saved| saved.applied = applied);
+    rejects(RestoreError::LogBeginsTooLate { applied, first }, |saved| saved.applied = applied);
 }
 
 #[test]
-fn a_ballot_with_a_lower_term_than_the_log_is_refused() {
-    refuses(RestoreError::BallotBehindLog, |saved| saved.ballot.term = Term(1));
+fn a_hard_state_with_a_lower_term_than_the_log_is_rejected() {
+    rejects(RestoreError::HardStateBehindLog, |saved| saved.hard_state.term = Term(1));
 }
 
 #[test]
-fn a_gap_between_the_newest_snapshot_and_the_log_is_refused() {
+fn a_gap_between_the_newest_snapshot_and_the_log_is_rejected() {
     let (snapshot, base) = (Index(1), Index(2));
-    refuses(RestoreError::NoSnapshotForLog { snapshot, base }, |saved| saved.snapshot = snapshot);
+    rejects(RestoreError::NoSnapshotForLog { snapshot, base }, |saved| saved.snapshot = snapshot);
 }
 
 /// A snapshot is complete before the state is known to be durable up to it, so it can be ahead of
@@ -130,6 +130,9 @@ fn errors_say_what_is_lost_and_what_to_do() {
         "the state has applied entry 5 but the log ends at 4: synced entries are lost; \
          remove this member and add it anew"
     );
-    let ballot = message(|saved| saved.ballot.term = Term(1));
-    assert!(ballot.ends_with("the ballot is lost; remove this member and add it anew"), "{ballot}");
+    let hard_state = message(|saved| saved.hard_state.term = Term(1));
+    assert!(
+        hard_state.ends_with("the hard state is lost; remove this member and add it anew"),
+        "{hard_state}"
+    );
 }

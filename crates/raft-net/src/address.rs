@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_addresses_are_refused_with_the_reason() {
+    fn invalid_addresses_are_rejected_with_the_reason() {
         for (text, why) in [
             ("ftp://a:1", "scheme"),
             ("a", "port is missing"),

@@ -13,7 +13,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{
-    Index, Message, NodeId, Position, Refusal, RequestId, SnapshotMeta, Term, TransferId,
+    Index, Message, NodeId, Position, Rejection, RequestId, SnapshotMeta, Term, TransferId,
 };
 use raft_storage::Chunk;
 
@@ -82,18 +82,18 @@ pub enum FrameBody {
 pub enum ForwardOutcome {
     /// It is in the leader's log at this position. It has succeeded when this position is applied.
     Accepted(Position),
-    /// It was refused, and will never be applied.
-    Refused {
+    /// It was rejected, and will never be applied.
+    Rejected {
         /// Why.
-        reason: ForwardRefusal,
+        reason: ForwardRejection,
         /// The leader, if known to the sender.
         leader: Option<NodeId>,
     },
 }
 
-/// Why a forwarded write was refused.
+/// Why a forwarded write was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ForwardRefusal {
+pub enum ForwardRejection {
     /// The receiver does not lead.
     NotLeader,
     /// The receiver's leadership ended before it accepted the write.
@@ -104,19 +104,19 @@ pub enum ForwardRefusal {
     Overloaded,
 }
 
-impl ForwardRefusal {
-    /// Converts the reason for which a proposal was refused. `None` if proposals are never refused
+impl ForwardRejection {
+    /// Converts the reason for which a proposal was rejected. `None` if proposals are never rejected
     /// for this reason.
-    pub fn of_proposal(refusal: Refusal) -> Option<ForwardRefusal> {
-        match refusal {
-            Refusal::NotLeader => Some(ForwardRefusal::NotLeader),
-            Refusal::LeadershipLost => Some(ForwardRefusal::LeadershipLost),
-            Refusal::Transferring => Some(ForwardRefusal::Transferring),
-            Refusal::Overloaded => Some(ForwardRefusal::Overloaded),
-            Refusal::ChangeInProgress
-            | Refusal::InvalidChange(_)
-            | Refusal::BadTransferTarget
-            | Refusal::TransferTimedOut => None,
+    pub fn of_proposal(rejection: Rejection) -> Option<ForwardRejection> {
+        match rejection {
+            Rejection::NotLeader => Some(ForwardRejection::NotLeader),
+            Rejection::LeadershipLost => Some(ForwardRejection::LeadershipLost),
+            Rejection::Transferring => Some(ForwardRejection::Transferring),
+            Rejection::Overloaded => Some(ForwardRejection::Overloaded),
+            Rejection::ChangeInProgress
+            | Rejection::InvalidChange(_)
+            | Rejection::BadTransferTarget
+            | Rejection::TransferTimedOut => None,
         }
     }
 }
@@ -204,13 +204,13 @@ impl Frame {
     }
 }
 
-impl fmt::Display for ForwardRefusal {
+impl fmt::Display for ForwardRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ForwardRefusal::NotLeader => "not leader",
-            ForwardRefusal::LeadershipLost => "leadership lost",
-            ForwardRefusal::Transferring => "leadership is being transferred",
-            ForwardRefusal::Overloaded => "overloaded",
+            ForwardRejection::NotLeader => "not leader",
+            ForwardRejection::LeadershipLost => "leadership lost",
+            ForwardRejection::Transferring => "leadership is being transferred",
+            ForwardRejection::Overloaded => "overloaded",
         })
     }
 }
@@ -219,10 +219,10 @@ impl fmt::Display for ForwardOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ForwardOutcome::Accepted(position) => write!(f, "accepted {position}"),
-            ForwardOutcome::Refused { reason, leader: Some(leader) } => {
-                write!(f, "refused: {reason}, leader {leader}")
+            ForwardOutcome::Rejected { reason, leader: Some(leader) } => {
+                write!(f, "rejected: {reason}, leader {leader}")
             }
-            ForwardOutcome::Refused { reason, leader: None } => write!(f, "refused: {reason}"),
+            ForwardOutcome::Rejected { reason, leader: None } => write!(f, "rejected: {reason}"),
         }
     }
 }

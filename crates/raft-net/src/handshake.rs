@@ -26,7 +26,7 @@ pub struct Identity {
     pub node: NodeId,
     /// The incarnation: the id of this run of its process.
     pub incarnation: Incarnation,
-    /// The random id of its data folder.
+    /// The random id of its data directory.
     pub storage_id: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct Welcome {
     pub sender: Identity,
 }
 
-/// Why a handshake is refused, from this node's view: `expected` is this node's value, `found` the
+/// Why a handshake is rejected, from this node's view: `expected` is this node's value, `found` the
 /// other side's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
@@ -73,7 +73,7 @@ pub enum HandshakeError {
     /// The two nodes belong to different clusters.
     #[error(
         "the peer belongs to cluster {found:x}, this node to cluster {expected:x}: \
-         look for a wrong peer address, or a data folder of another cluster"
+         look for a wrong peer address, or a data directory of another cluster"
     )]
     Cluster {
         /// This node's cluster.
@@ -92,11 +92,11 @@ pub enum HandshakeError {
         /// The member that the other side looked for, or that it is.
         found: u64,
     },
-    /// The member has another data folder than before. Its votes and entries are lost, so it must
+    /// The member has another data directory than before. Its votes and entries are lost, so it must
     /// not take part (docs/rules.md, rule 13).
     #[error(
-        "the member has the data folder {found:016x}, but {expected:016x} is recorded for it: \
-         its old folder must come back, or the member be removed and added anew"
+        "the member has the data directory {found:016x}, but {expected:016x} is recorded for it: \
+         its old directory must come back, or the member be removed and added anew"
     )]
     Storage {
         /// The recorded storage id.
@@ -107,7 +107,7 @@ pub enum HandshakeError {
     /// The removal of the member is committed. Its id is never used again.
     #[error(
         "member {member:x} was removed from the cluster for good: stop it, and add it anew, \
-         with an empty folder, if it is to come back"
+         with an empty directory, if it is to come back"
     )]
     Removed {
         /// The member.
@@ -140,7 +140,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// The first reason to refuse it.
+    /// The first reason to reject it.
     pub fn check_hello(&self, hello: &Hello, recorded: Option<u64>) -> Result<(), HandshakeError> {
         check_version(hello.protocol_version)?;
         check_cluster(self.cluster, hello.sender.cluster)?;
@@ -155,7 +155,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// The first reason to refuse it.
+    /// The first reason to reject it.
     pub fn check_welcome(
         &self,
         welcome: &Welcome,
@@ -224,31 +224,31 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_are_refused_with_the_reason() {
+    fn other_nodes_are_rejected_with_the_reason() {
         let (one, two) = (identity(1), identity(2));
         let hello = one.hello(NodeId(2), Lane::Bulk);
 
         let older = Hello { protocol_version: 1, ..hello };
-        let refused = two.check_hello(&older, None).unwrap_err();
+        let rejected = two.check_hello(&older, None).unwrap_err();
         assert_eq!(
-            refused,
+            rejected,
             HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 }
         );
-        assert!(refused.to_string().contains(&format!("version 1, this node {PROTOCOL_VERSION}")));
+        assert!(rejected.to_string().contains(&format!("version 1, this node {PROTOCOL_VERSION}")));
 
         let other = Identity { cluster: 8, ..two };
-        let refused = other.check_hello(&hello, None).unwrap_err();
-        assert_eq!(refused, HandshakeError::Cluster { expected: 8, found: 7 });
-        assert!(refused.to_string().contains("cluster 7, this node to cluster 8"));
+        let rejected = other.check_hello(&hello, None).unwrap_err();
+        assert_eq!(rejected, HandshakeError::Cluster { expected: 8, found: 7 });
+        assert!(rejected.to_string().contains("cluster 7, this node to cluster 8"));
 
-        let refused = identity(3).check_hello(&hello, None).unwrap_err();
-        assert_eq!(refused, HandshakeError::Receiver { expected: 3, found: 2 });
-        assert!(refused.to_string().contains("members 3 and 2"));
+        let rejected = identity(3).check_hello(&hello, None).unwrap_err();
+        assert_eq!(rejected, HandshakeError::Receiver { expected: 3, found: 2 });
+        assert!(rejected.to_string().contains("members 3 and 2"));
 
-        let refused = two.check_hello(&hello, Some(0xbeef)).unwrap_err();
-        assert_eq!(refused, HandshakeError::Storage { expected: 0xbeef, found: 201 });
-        assert!(refused.to_string().contains("00000000000000c9"));
-        assert!(refused.to_string().contains("000000000000beef"));
+        let rejected = two.check_hello(&hello, Some(0xbeef)).unwrap_err();
+        assert_eq!(rejected, HandshakeError::Storage { expected: 0xbeef, found: 201 });
+        assert!(rejected.to_string().contains("00000000000000c9"));
+        assert!(rejected.to_string().contains("000000000000beef"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The messages between nodes, and their transport.
 //!
 //! A [`Frame`] is one message between two nodes. The [`codec`] encodes frames and decodes them. It
-//! refuses invalid ones, so the rest of a node never sees them. A node sends frames through a
+//! rejects invalid ones, so the rest of a node never sees them. A node sends frames through a
 //! [`Transport`], and gets what comes in as [`TransportEvent`]s. The module `grpc` has the
 //! transport that nodes use.
 //!
@@ -34,13 +34,13 @@ mod transport;
 pub use address::{InvalidAddress, PeerAddress};
 pub use backoff::Backoff;
 pub use frame::{
-    ForwardOutcome, ForwardRefusal, Frame, FrameBody, Lane, Progress, SnapshotChunk,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, Lane, Progress, SnapshotChunk,
     SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
 pub use leases::{LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 pub use members::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRefusal, Changed, DataHash, HashFuture,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, DataHash, HashFuture,
     HashRequest, MemberChange, MemberService, MemberStatus, member_label,
 };
 pub use transport::{Peer, Transport, TransportEvent};

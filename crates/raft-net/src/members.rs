@@ -82,9 +82,9 @@ pub struct Changed {
     pub members: Vec<MemberStatus>,
 }
 
-/// Why a change was refused. The messages are those of etcd, since clients compare them.
+/// Why a change was rejected. The messages are those of etcd, since clients compare them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeRefusal {
+pub enum ChangeRejection {
     /// A peer URL is invalid, or there is none.
     #[error("etcdserver: given member URLs are invalid")]
     BadUrls,
@@ -123,7 +123,7 @@ pub enum ChangeRefusal {
 pub enum ChangeFailure {
     /// It is invalid, or too dangerous now.
     #[error(transparent)]
-    Refused(#[from] ChangeRefusal),
+    Rejected(#[from] ChangeRejection),
     /// It was certainly not made: this node does not lead, or another change is in progress.
     #[error("the change was not made: send it again to the current leader")]
     NotMade,

@@ -48,7 +48,7 @@ impl fmt::Display for ListenAddress {
 }
 
 impl ListenAddress {
-    /// Binds a socket to the address. Connections are refused until [`BoundSocket::listen`].
+    /// Binds a socket to the address. Connections are rejected until [`BoundSocket::listen`].
     pub fn bind(&self) -> io::Result<BoundSocket> {
         match self {
             ListenAddress::Tcp(address) => {
@@ -71,11 +71,11 @@ impl ListenAddress {
 /// Removes the socket of a process that ended without removing it.
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
-    let refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    // A stream connection is also refused by a socket that does not listen yet. A datagram
-    // connection is refused only if no process has the socket. Otherwise the error says that the
+    let rejected = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    // A stream connection is also rejected by a socket that does not listen yet. A datagram
+    // connection is rejected only if no process has the socket. Otherwise the error says that the
     // socket has another type.
-    if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(refused) {
+    if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(rejected) {
         fs::remove_file(path)?;
     }
     Ok(())
@@ -119,7 +119,7 @@ impl BoundSocket {
     ///
     /// # Errors
     ///
-    /// If the system refuses.
+    /// If the system rejects.
     ///
     /// # Panics
     ///
@@ -144,8 +144,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_is_free_again_when_no_process_listens_there() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.sock");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("a.sock");
         let address = ListenAddress::Unix(path.clone());
         let listener = listen(&address).expect("the path is free");
         assert_eq!(listener.address().expect("the address is known"), address);
@@ -166,8 +166,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_bound_path_is_taken_before_the_socket_listens() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.sock");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("a.sock");
         let address = ListenAddress::Unix(path.clone());
         let socket = address.bind().expect("the path is free");
         let taken = address.bind().expect_err("the path is bound");

@@ -40,8 +40,8 @@ pub struct Peer {
     pub name: String,
     /// Its addresses, tried in this order.
     pub addresses: Vec<PeerAddress>,
-    /// The id of its data folder, if the membership has it. A process with another data folder is
-    /// refused.
+    /// The id of its data directory, if the membership has it. A process with another data directory is
+    /// rejected.
     pub storage_id: Option<u64>,
 }
 
@@ -64,7 +64,7 @@ pub enum TransportEvent {
         peer: NodeId,
         /// Its incarnation.
         incarnation: Incarnation,
-        /// The id of its data folder.
+        /// The id of its data directory.
         storage_id: u64,
     },
     /// Something that was sent to the peer may be lost: its stream broke, or its queue is full.
@@ -78,10 +78,10 @@ pub enum TransportEvent {
     },
     /// The handshake with a peer failed, and an operator has to act. The transport continues to
     /// try, with long pauses. Reported once, until the reason changes or a handshake succeeds.
-    Refused {
+    Rejected {
         /// The peer.
         peer: NodeId,
-        /// Whether the peer refused this node, or this node the peer.
+        /// Whether the peer rejected this node, or this node the peer.
         by_peer: bool,
         /// Why.
         error: HandshakeError,

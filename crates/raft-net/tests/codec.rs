@@ -26,7 +26,7 @@ proptest! {
     }
 
     #[test]
-    fn a_frame_with_a_flipped_bit_is_refused_by_its_checksum(
+    fn a_frame_with_a_flipped_bit_is_rejected_by_its_checksum(
         frame in frames::any_frame(),
         bit in any::<prop::sample::Index>(),
     ) {
@@ -88,7 +88,7 @@ fn entry(term: u64, index: u64) -> Entry {
 }
 
 /// The error when this invalid frame is decoded.
-fn refused(frame: &Frame) -> DecodeError {
+fn rejected(frame: &Frame) -> DecodeError {
     codec::decode(&codec::encode(frame)).expect_err("the frame is invalid")
 }
 
@@ -96,27 +96,27 @@ fn refused(frame: &Frame) -> DecodeError {
 fn the_indexes_of_entries_must_be_consecutive() {
     let gap = append(3, Position::new(2, 10), vec![entry(2, 12)]);
     let expected = DecodeError::NotConsecutive { expected: Index(11), found: Index(12) };
-    assert_eq!(refused(&gap), expected);
+    assert_eq!(rejected(&gap), expected);
 
     let behind = append(3, Position::new(2, 10), vec![entry(2, 10)]);
     let expected = DecodeError::NotConsecutive { expected: Index(11), found: Index(10) };
-    assert_eq!(refused(&behind), expected);
+    assert_eq!(rejected(&behind), expected);
 
     let gap_inside = append(3, Position::new(2, 10), vec![entry(2, 11), entry(2, 13)]);
     let expected = DecodeError::NotConsecutive { expected: Index(12), found: Index(13) };
-    assert_eq!(refused(&gap_inside), expected);
+    assert_eq!(rejected(&gap_inside), expected);
 }
 
 #[test]
 fn terms_of_entries_never_decrease_or_exceed_the_term_of_the_message() {
     let falling = append(5, Position::new(3, 10), vec![entry(2, 11)]);
-    assert!(matches!(refused(&falling), DecodeError::WrongTerm { .. }));
+    assert!(matches!(rejected(&falling), DecodeError::WrongTerm { .. }));
     let ahead = append(5, Position::new(3, 10), vec![entry(6, 11)]);
-    assert!(matches!(refused(&ahead), DecodeError::WrongTerm { .. }));
+    assert!(matches!(rejected(&ahead), DecodeError::WrongTerm { .. }));
 }
 
 #[test]
-fn a_membership_that_cannot_be_decoded_is_refused() {
+fn a_membership_that_cannot_be_decoded_is_rejected() {
     let broken = Entry {
         kind: EntryKind::MEMBERSHIP,
         format: Membership::FORMAT,
@@ -124,7 +124,7 @@ fn a_membership_that_cannot_be_decoded_is_refused() {
         ..entry(3, 11)
     };
     let frame = append(3, Position::new(3, 10), vec![broken]);
-    assert!(matches!(refused(&frame), DecodeError::BadMembership { .. }));
+    assert!(matches!(rejected(&frame), DecodeError::BadMembership { .. }));
 }
 
 /// The node must be able to stop and ask for an upgrade.
@@ -136,24 +136,24 @@ fn an_entry_of_an_unknown_kind_is_decoded() {
 }
 
 #[test]
-fn terms_near_the_maximum_are_refused() {
+fn terms_near_the_maximum_are_rejected() {
     let frame = append(codec::MAX_NUMBER + 1, Position::ZERO, vec![]);
     let expected = DecodeError::OutOfRange { what: "a term", value: codec::MAX_NUMBER + 1 };
-    assert_eq!(refused(&frame), expected);
+    assert_eq!(rejected(&frame), expected);
 }
 
 #[test]
-fn node_id_zero_is_refused() {
+fn node_id_zero_is_rejected() {
     let message = Message { from: NodeId(0), to: NodeId(2), term: Term(1), body: Body::TimeoutNow };
     let frame = Frame::new(FrameBody::Raft(message));
-    assert_eq!(refused(&frame), DecodeError::OutOfRange { what: "a node's id", value: 0 });
+    assert_eq!(rejected(&frame), DecodeError::OutOfRange { what: "a node's id", value: 0 });
 }
 
 #[test]
-fn appends_and_frames_above_the_limits_are_refused() {
+fn appends_and_frames_above_the_limits_are_rejected() {
     let entries = (1..=codec::MAX_ENTRIES as u64 + 1).map(|index| entry(1, index)).collect();
     let frame = append(1, Position::ZERO, entries);
-    assert!(matches!(refused(&frame), DecodeError::TooLarge { what: "an append's entries", .. }));
+    assert!(matches!(rejected(&frame), DecodeError::TooLarge { what: "an append's entries", .. }));
 
     let huge = vec![0; codec::MAX_FRAME_BYTES + 1];
     assert!(matches!(codec::decode(&huge), Err(DecodeError::TooLarge { .. })));
@@ -176,7 +176,7 @@ fn the_largest_append_fits_into_a_frame() {
 }
 
 #[test]
-fn a_frame_with_an_unknown_body_is_refused() {
+fn a_frame_with_an_unknown_body_is_rejected() {
     assert_eq!(codec::decode(&sealed(&[])), Err(DecodeError::Missing("the frame's body")));
     // Field 100, empty: a later version might send this.
     assert_eq!(
@@ -193,11 +193,11 @@ fn a_snapshot_chunk_must_have_its_checksum_and_a_valid_file_name() {
     let mut damaged = good;
     let FrameBody::SnapshotChunk(chunk) = &mut damaged.body else { unreachable!("a chunk") };
     chunk.chunk.checksum ^= 1;
-    assert!(matches!(refused(&damaged), DecodeError::WrongChecksum { number: 3, .. }));
+    assert!(matches!(rejected(&damaged), DecodeError::WrongChecksum { number: 3, .. }));
 
     for name in ["", ".", "..", "../../etc/passwd", "a/b", "a\\b", "a\0b", &"x".repeat(256)] {
         let frame = frames::chunk_frame(name);
-        assert_eq!(refused(&frame), DecodeError::BadFileName(name.to_owned()));
+        assert_eq!(rejected(&frame), DecodeError::BadFileName(name.to_owned()));
     }
 }
 

@@ -14,12 +14,12 @@ use proto::sealed::StreamChecksum;
 use raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
 
 #[test]
-fn any_bytes_are_a_valid_frame_or_refused() {
+fn any_bytes_are_a_valid_frame_or_rejected() {
     without_fuzzer::run("frames", 5000, frames::frames);
 }
 
 #[test]
-fn any_bytes_are_a_valid_membership_or_refused() {
+fn any_bytes_are_a_valid_membership_or_rejected() {
     without_fuzzer::run("memberships", 5000, frames::memberships);
 }
 

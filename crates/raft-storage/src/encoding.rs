@@ -8,7 +8,7 @@
 
 use bytes::{Buf, BufMut};
 use raft_core::{
-    Ballot, Incarnation, Index, Membership, NodeId, Position, RequestId, SnapshotMeta, Term,
+    HardState, Incarnation, Index, Membership, NodeId, Position, RequestId, SnapshotMeta, Term,
 };
 
 pub(crate) fn put_position(out: &mut Vec<u8>, position: &Position) {
@@ -17,10 +17,10 @@ pub(crate) fn put_position(out: &mut Vec<u8>, position: &Position) {
 }
 
 /// Term u64, has-vote u8, vote u64.
-pub(crate) fn put_ballot(out: &mut Vec<u8>, ballot: &Ballot) {
-    out.put_u64_le(ballot.term.0);
-    out.put_u8(u8::from(ballot.vote.is_some()));
-    out.put_u64_le(ballot.vote.unwrap_or_default().0);
+pub(crate) fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
+    out.put_u64_le(hard_state.term.0);
+    out.put_u8(u8::from(hard_state.vote.is_some()));
+    out.put_u64_le(hard_state.vote.unwrap_or_default().0);
 }
 
 pub(crate) fn put_meta(out: &mut Vec<u8>, meta: &SnapshotMeta) {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_beyond_the_last_are_refused() {
+    fn positions_beyond_the_last_are_rejected() {
         let read = |term, index| {
             let mut bytes = Vec::new();
             put_position(&mut bytes, &Position::new(term, index));

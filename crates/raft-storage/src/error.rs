@@ -7,7 +7,7 @@ use raft_core::{BrokenLog, Index};
 /// An error of a store.
 ///
 /// After a failed *write* the contents of the disk are unknown. So a write is never retried, and
-/// the node stops. A failed read, or a failed attempt to open a folder, changes nothing on the
+/// the node stops. A failed read, or a failed attempt to open a directory, changes nothing on the
 /// disk.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -16,7 +16,7 @@ pub enum StorageError {
     Io {
         /// What was attempted, as a verb ("write", "sync", "open").
         operation: &'static str,
-        /// The file or folder.
+        /// The file or directory.
         file: String,
         /// The error of the operating system.
         source: io::Error,
@@ -44,12 +44,12 @@ pub enum StorageError {
         /// What is wrong.
         broken: BrokenLog,
     },
-    /// The folder cannot be used by this process: it belongs to another node or cluster, has
+    /// The directory cannot be used by this process: it belongs to another node or cluster, has
     /// another format, or is in use. Nothing was changed.
-    #[error("{folder}: {why}")]
-    Refused {
-        /// The folder.
-        folder: String,
+    #[error("{directory}: {why}")]
+    Rejected {
+        /// The directory.
+        directory: String,
         /// The reason, and what to do.
         why: String,
     },
@@ -64,7 +64,7 @@ pub enum StorageError {
 impl StorageError {
     /// What an operator can do about corrupt files of one member.
     pub const REPLACE_MEMBER: &'static str =
-        "remove this member from the cluster and add it anew with an empty folder";
+        "remove this member from the cluster and add it anew with an empty directory";
 
     /// An error of the operating system, with the operation and the file.
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
@@ -72,7 +72,7 @@ impl StorageError {
     }
 
     /// The error that a store returns for every write after a failed one.
-    pub fn refused_after_error(file: impl Into<String>) -> StorageError {
+    pub fn rejected_after_error(file: impl Into<String>) -> StorageError {
         let source = io::Error::other(
             "an earlier write failed, so what is on the disk is unknown; restart the node",
         );

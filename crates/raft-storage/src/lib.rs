@@ -14,10 +14,10 @@
 //! compile. The [`conformance`] suite tests any implementation of these traits.
 
 pub mod conformance;
+mod directory;
 mod encoding;
 mod error;
 pub mod files;
-mod folder;
 mod log_store;
 pub mod memory;
 #[cfg(feature = "planted-bugs")]
@@ -31,8 +31,8 @@ pub mod snapshots;
 mod state_machine;
 mod state_store;
 
+pub use directory::DirectoryId;
 pub use error::StorageError;
-pub use folder::FolderId;
 pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;

@@ -1,30 +1,30 @@
-//! The store of the log and the ballot (the term and the vote of a node).
+//! The store of the log and the hard state (the term and the vote of a node).
 
 use std::sync::Arc;
 
-use raft_core::{Ballot, Entry, Index, LogSummary, SnapshotMeta};
+use raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 
 use crate::error::StorageError;
 
 /// One write to a log store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogWrite {
-    /// Replaces the ballot.
-    Ballot(Ballot),
+    /// Replaces the hard state.
+    HardState(HardState),
     /// Appends consecutive entries, at least one. Entries of the log from the index of the first
     /// one on are replaced.
     Append(Vec<Entry>),
     /// Removes the entries up to and including this position, which must be in the log.
     Purge(SnapshotMeta),
-    /// Removes all entries. The log continues after this position. The ballot stays.
+    /// Removes all entries. The log continues after this position. The hard state stays.
     Reset(SnapshotMeta),
 }
 
 /// What a log store found when it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredLog {
-    /// The last ballot written, or the default of a new store.
-    pub ballot: Ballot,
+    /// The last hard state written, or the default of a new store.
+    pub hard_state: HardState,
     /// The positions, terms and memberships of the log, without its entries.
     pub log: LogSummary,
     /// An index up to which all entries are known to be committed: the last one that
@@ -36,10 +36,10 @@ pub struct RecoveredLog {
     pub cut_off_bytes: u64,
 }
 
-/// A durable log with a ballot. One thread writes. Other threads read at the same time through
+/// A durable log with a hard state. One thread writes. Other threads read at the same time through
 /// [`LogReader`]s.
 pub trait LogStore: Send {
-    /// What was found when the store was opened. A new store has the default ballot and an empty
+    /// What was found when the store was opened. A new store has the default hard state and an empty
     /// log, which begins after the position that the store was created with.
     fn recovered(&self) -> &RecoveredLog;
 
@@ -49,7 +49,7 @@ pub trait LogStore: Send {
     ///
     /// # Errors
     ///
-    /// Every error is final: the store refuses all further writes.
+    /// Every error is final: the store rejects all further writes.
     fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError>;
 
     /// Called when there is nothing to write for a moment: after a start, after writes, and when

@@ -104,11 +104,11 @@ pub trait SnapshotSink: Send {
     /// If an I/O operation fails.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
 
-    /// An empty folder on the same file system. Files that the state machine puts there (hard links
-    /// of a checkpoint) belong to the snapshot. `None` if snapshots are not stored in real folders.
-    fn folder(&self) -> Option<PathBuf>;
+    /// An empty directory on the same file system. Files that the state machine puts there (hard links
+    /// of a checkpoint) belong to the snapshot. `None` if snapshots are not stored in real directories.
+    fn directory(&self) -> Option<PathBuf>;
 
-    /// Completes the snapshot: computes checksums, syncs the files and the folder, and makes it the
+    /// Completes the snapshot: computes checksums, syncs the files and the directory, and makes it the
     /// newest one. Older ones are removed.
     ///
     /// # Errors
@@ -133,9 +133,9 @@ pub trait SnapshotSource: Send {
     /// If an I/O operation fails or a file does not match its checksum.
     fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Chunk>, StorageError>;
 
-    /// The folder that contains the files, for a state machine that links them instead of copying.
+    /// The directory that contains the files, for a state machine that links them instead of copying.
     /// `None` if there is none. The path changes when the snapshot is promoted.
-    fn folder(&self) -> Option<PathBuf>;
+    fn directory(&self) -> Option<PathBuf>;
 }
 
 /// Receives the chunks of a snapshot. It detects a chunk that is damaged, repeated or missing

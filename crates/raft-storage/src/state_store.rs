@@ -156,7 +156,7 @@ pub trait StateStore: Send + Sync {
     /// # Errors
     ///
     /// If an I/O operation fails. The caller may try again.
-    fn keep_merges_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
+    fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         let _ = free_bytes;
         Ok(0)
     }

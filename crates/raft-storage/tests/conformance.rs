@@ -60,7 +60,7 @@ fn the_segmented_log_passes_all_checks_when_the_process_is_killed() {
 
 /// Segments on real files.
 struct OsSegments {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     seed: u64,
 }
 
@@ -68,7 +68,7 @@ impl LogFixture for OsSegments {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
         // Each start needs another seed, since the ids of the segments are derived from it.
         self.seed += 1_000_000;
-        let files = OsFiles::new(self.folder.path()).expect("the folder is there");
+        let files = OsFiles::new(self.directory.path()).expect("the directory is there");
         let mut config = SegmentsConfig::new(NodeId(1), 7, self.seed, bootstrap.clone());
         config.segment_bytes = 64 * 1024;
         Ok(Box::new(SegmentLog::open(Arc::new(files), config)?))
@@ -88,8 +88,8 @@ impl LogFixture for OsSegments {
 #[test]
 fn the_segmented_log_passes_all_checks_on_real_files() {
     log_store(&mut |seed| {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        Box::new(OsSegments { folder, seed })
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        Box::new(OsSegments { directory, seed })
     });
 }
 
@@ -174,13 +174,13 @@ fn the_snapshot_store_passes_all_checks_when_the_power_fails_or_the_process_is_k
 }
 
 struct OsSnapshots {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl SnapshotFixture for OsSnapshots {
     fn open(&mut self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         let files: Arc<dyn Files> =
-            Arc::new(OsFiles::new(self.folder.path()).expect("the folder is there"));
+            Arc::new(OsFiles::new(self.directory.path()).expect("the directory is there"));
         Ok(Arc::new(FileSnapshots::open(files)?))
     }
 
@@ -194,7 +194,7 @@ impl SnapshotFixture for OsSnapshots {
 #[test]
 fn the_snapshot_store_passes_all_checks_on_real_files() {
     snapshot_store(&mut |_| {
-        Box::new(OsSnapshots { folder: tempfile::tempdir().expect("a temporary folder") })
+        Box::new(OsSnapshots { directory: tempfile::tempdir().expect("a temporary directory") })
     });
 }
 
@@ -205,7 +205,7 @@ mod on_rocksdb {
     use super::*;
 
     struct RocksLogs {
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
     }
 
     impl LogFixture for RocksLogs {
@@ -213,7 +213,7 @@ mod on_rocksdb {
             let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap.clone());
             // Small, so that files are written often.
             config.write_buffer_bytes = 64 * 1024;
-            Ok(Box::new(RocksLog::open(self.folder.path(), config)?))
+            Ok(Box::new(RocksLog::open(self.directory.path(), config)?))
         }
 
         fn crash_at(&mut self, _operation: u64) -> bool {
@@ -230,7 +230,7 @@ mod on_rocksdb {
     #[test]
     fn the_rocksdb_log_passes_all_checks() {
         log_store(&mut |_| {
-            Box::new(RocksLogs { folder: tempfile::tempdir().expect("a temporary folder") })
+            Box::new(RocksLogs { directory: tempfile::tempdir().expect("a temporary directory") })
         });
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft_core::{Ballot, NodeId, SnapshotMeta, Term};
+use raft_core::{HardState, NodeId, SnapshotMeta, Term};
 use raft_storage::conformance::{LogFixture, SnapshotFixture, log_store, snapshot_store};
 use raft_storage::files::{File, Files, Lock, Outage, SimFiles};
 use raft_storage::memory::{MemoryLog, MemoryLogDisk};
@@ -12,12 +12,12 @@ use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError};
 
-/// Files whose syncs may do nothing: those of the files, or those of the folders.
+/// Files whose syncs may do nothing: those of the files, or those of the directories.
 #[derive(Clone)]
 struct FilesWithoutSync {
     files: SimFiles,
     syncs_files: bool,
-    syncs_folders: bool,
+    syncs_dirs: bool,
 }
 
 impl Files for FilesWithoutSync {
@@ -33,12 +33,12 @@ impl Files for FilesWithoutSync {
         Ok(Arc::new(FileWithoutSync { file: self.files.open(name)?, syncs: self.syncs_files }))
     }
 
-    fn create_folder(&self, name: &str) -> io::Result<()> {
-        self.files.create_folder(name)
+    fn create_dir(&self, name: &str) -> io::Result<()> {
+        self.files.create_dir(name)
     }
 
-    fn folder(&self, name: &str) -> io::Result<Arc<dyn Files>> {
-        self.files.folder(name)
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {
+        self.files.directory(name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -49,16 +49,16 @@ impl Files for FilesWithoutSync {
         self.files.remove(name)
     }
 
-    fn remove_folder(&self, name: &str) -> io::Result<()> {
-        self.files.remove_folder(name)
+    fn remove_dir(&self, name: &str) -> io::Result<()> {
+        self.files.remove_dir(name)
     }
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.files.is_same_file(one, other)
     }
 
-    fn sync_folder(&self, name: &str) -> io::Result<()> {
-        if self.syncs_folders { self.files.sync_folder(name) } else { Ok(()) }
+    fn sync_dir(&self, name: &str) -> io::Result<()> {
+        if self.syncs_dirs { self.files.sync_dir(name) } else { Ok(()) }
     }
 
     fn list(&self, name: &str) -> io::Result<Vec<String>> {
@@ -102,8 +102,8 @@ impl File for FileWithoutSync {
 }
 
 impl FilesWithoutSync {
-    fn new(seed: u64, syncs_files: bool, syncs_folders: bool) -> FilesWithoutSync {
-        FilesWithoutSync { files: SimFiles::new(seed), syncs_files, syncs_folders }
+    fn new(seed: u64, syncs_files: bool, syncs_dirs: bool) -> FilesWithoutSync {
+        FilesWithoutSync { files: SimFiles::new(seed), syncs_files, syncs_dirs }
     }
 
     fn plan_crash(&self, operation: u64) -> bool {
@@ -161,7 +161,7 @@ fn a_log_that_does_not_sync_its_files_is_caught() {
 
 #[test]
 #[should_panic]
-fn a_log_that_does_not_sync_its_folder_is_caught() {
+fn a_log_that_does_not_sync_its_directory_is_caught() {
     log_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
 }
 
@@ -173,7 +173,7 @@ fn snapshots_whose_files_are_not_synced_are_caught() {
 
 #[test]
 #[should_panic]
-fn snapshots_whose_folders_are_not_synced_are_caught() {
+fn snapshots_whose_directories_are_not_synced_are_caught() {
     snapshot_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
 }
 
@@ -191,7 +191,7 @@ impl LogFixture for LostVotes {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
         let log = MemoryLog::open(&self.disk, bootstrap.clone());
         let mut recovered = log.recovered().clone();
-        recovered.ballot = Ballot { term: Term(recovered.ballot.term.0), vote: None };
+        recovered.hard_state = HardState { term: Term(recovered.hard_state.term.0), vote: None };
         Ok(Box::new(LogWithoutVote { log, recovered }))
     }
 
@@ -232,7 +232,7 @@ impl LogStore for LogWithoutVote {
 }
 
 #[test]
-#[should_panic(expected = "ballot")]
+#[should_panic(expected = "hard state")]
 fn a_log_that_forgets_votes_is_caught() {
     log_store(&mut |_| Box::new(LostVotes { disk: MemoryLogDisk::new() }));
 }

@@ -18,6 +18,6 @@ fn a_log_opens_any_files_or_returns_an_error() {
 }
 
 #[test]
-fn any_chunks_are_a_complete_snapshot_or_refused() {
+fn any_chunks_are_a_complete_snapshot_or_rejected() {
     without_fuzzer::run("snapshots", 3000, snapshots::snapshots);
 }

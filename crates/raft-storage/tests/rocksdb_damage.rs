@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_core::{Ballot, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
 use raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
 use raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
 
@@ -20,15 +20,15 @@ enum Outcome {
     Whole,
     /// An earlier state was found.
     Earlier,
-    /// The start was refused, with an error that names the damage.
-    Refused,
+    /// The start was rejected, with an error that names the damage.
+    Rejected,
 }
 
 #[test]
-fn a_damaged_state_is_refused_or_complete_or_an_earlier_one() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let states = make_state(folder.path());
-    let outcomes = each_damage(folder.path(), |damaged| {
+fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let states = make_state(directory.path());
+    let outcomes = each_damage(directory.path(), |damaged| {
         let found = open_state(damaged).and_then(|store| rows(&store));
         outcome_of(found, &states)
     });
@@ -39,9 +39,9 @@ fn a_damaged_state_is_refused_or_complete_or_an_earlier_one() {
             // An earlier state is no loss: the node applies the missing entries from its Raft log,
             // or refuses to start if the log no longer has them.
             ("MANIFEST-", "cut" | "flipped") => {
-                &[Outcome::Whole, Outcome::Earlier, Outcome::Refused]
+                &[Outcome::Whole, Outcome::Earlier, Outcome::Rejected]
             }
-            _ => &[Outcome::Refused],
+            _ => &[Outcome::Rejected],
         };
         assert!(found.keys().all(|found| allowed.contains(found)), "{case:?}: {found:?}");
     }
@@ -51,12 +51,12 @@ fn a_damaged_state_is_refused_or_complete_or_an_earlier_one() {
 #[test]
 fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
     for is_idle in [false, true] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let states = make_log(folder.path(), is_idle);
-        let outcomes = each_damage(folder.path(), |damaged| {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let states = make_log(directory.path(), is_idle);
+        let outcomes = each_damage(directory.path(), |damaged| {
             let found = open_log(damaged).map(|log| {
                 let found = log.recovered();
-                (found.ballot.term.0, found.log.last().index.0)
+                (found.hard_state.term.0, found.log.last().index.0)
             });
             outcome_of(found, &states)
         });
@@ -64,9 +64,9 @@ fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
             let allowed: &[Outcome] = match (file.as_str(), *damage) {
                 ("IDENTITY" | "OPTIONS-" | "durable", _) => &[Outcome::Whole],
                 (".log", "cut" | "gone") if !is_idle => &[Outcome::Earlier],
-                (".log", "flipped") if !is_idle => &[Outcome::Earlier, Outcome::Refused],
-                ("MANIFEST-", "cut" | "flipped") => &[Outcome::Whole, Outcome::Refused],
-                _ => &[Outcome::Refused],
+                (".log", "flipped") if !is_idle => &[Outcome::Earlier, Outcome::Rejected],
+                ("MANIFEST-", "cut" | "flipped") => &[Outcome::Whole, Outcome::Rejected],
+                _ => &[Outcome::Rejected],
             };
             let right = found.keys().all(|found| allowed.contains(found));
             assert!(right, "{case:?}: {found:?}, idles: {is_idle}");
@@ -84,13 +84,13 @@ fn outcome_of<T: PartialEq>(found: Result<T, StorageError>, states: &[T]) -> Out
         Err(
             StorageError::Corrupt { .. }
             | StorageError::BrokenLog { .. }
-            | StorageError::Refused { .. },
-        ) => Outcome::Refused,
+            | StorageError::Rejected { .. },
+        ) => Outcome::Rejected,
         Err(error) => panic!("the error does not say that something is damaged: {error}"),
     }
 }
 
-/// Damages each file below a folder in each way, one at a time. Returns the number of outcomes by
+/// Damages each file below a directory in each way, one at a time. Returns the number of outcomes by
 /// kind of file and damage.
 fn each_damage(
     original: &Path,
@@ -101,7 +101,7 @@ fn each_damage(
     for file in &files {
         let whole = fs::read(original.join(file)).expect("reads");
         let mut try_damage = |damage, contents: Option<&[u8]>| {
-            let damaged = tempfile::tempdir().expect("a temporary folder");
+            let damaged = tempfile::tempdir().expect("a temporary directory");
             for other in files.iter().filter(|other| *other != file) {
                 copy_file(&damaged.path().join(other), &original.join(other));
             }
@@ -139,10 +139,10 @@ fn kind_of(file: &str) -> String {
     name.trim_matches(|letter: char| letter.is_ascii_digit()).to_owned()
 }
 
-/// The files below a folder, without lock files and info logs.
-fn files_below(folder: &Path) -> Vec<String> {
+/// The files below a directory, without lock files and info logs.
+fn files_below(directory: &Path) -> Vec<String> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).expect("is there") {
+    for entry in fs::read_dir(directory).expect("is there") {
         let entry = entry.expect("reads");
         let name = entry.file_name().into_string().expect("is UTF-8");
         if entry.file_type().expect("has one").is_dir() {
@@ -159,8 +159,8 @@ fn files_below(folder: &Path) -> Vec<String> {
 type Rows = Vec<(Bytes, Bytes)>;
 
 /// Makes a state with several flushes. Returns its rows after each.
-fn make_state(folder: &Path) -> Vec<Rows> {
-    let store = open_state(folder).expect("opens");
+fn make_state(directory: &Path) -> Vec<Rows> {
+    let store = open_state(directory).expect("opens");
     let mut states = vec![Rows::new()];
     for number in 0..60_u32 {
         let key = Bytes::copy_from_slice(&number.to_be_bytes());
@@ -174,10 +174,10 @@ fn make_state(folder: &Path) -> Vec<Rows> {
     states
 }
 
-fn open_state(folder: &Path) -> Result<RocksState, StorageError> {
+fn open_state(directory: &Path) -> Result<RocksState, StorageError> {
     let mut config = RocksConfig::new(NodeId(1), 7, 42);
     config.options.block_cache_bytes = 1024 * 1024;
-    RocksState::open(folder, &["one", "two"], config)
+    RocksState::open(directory, &["one", "two"], config)
 }
 
 fn rows(store: &RocksState) -> Result<Rows, StorageError> {
@@ -191,15 +191,15 @@ fn rows(store: &RocksState) -> Result<Rows, StorageError> {
     Ok(rows)
 }
 
-/// Writes some groups. Returns the term of the ballot and the last index after each. With
+/// Writes some groups. Returns the term of the hard state and the last index after each. With
 /// `is_idle`, the store is idle after the last one.
-fn make_log(folder: &Path, is_idle: bool) -> Vec<(u64, u64)> {
-    let mut log = open_log(folder).expect("opens");
+fn make_log(directory: &Path, is_idle: bool) -> Vec<(u64, u64)> {
+    let mut log = open_log(directory).expect("opens");
     let mut states = vec![(0, 0)];
     for number in 1..=20 {
         let entries = (0..3).map(|at| entry(number, number * 3 + at - 2)).collect();
-        let ballot = Ballot { term: Term(number), vote: Some(NodeId(1)) };
-        log.write(&[LogWrite::Ballot(ballot), LogWrite::Append(entries)]).expect("writes");
+        let hard_state = HardState { term: Term(number), vote: Some(NodeId(1)) };
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)]).expect("writes");
         states.push((number, number * 3));
     }
     if is_idle {
@@ -208,9 +208,9 @@ fn make_log(folder: &Path, is_idle: bool) -> Vec<(u64, u64)> {
     states
 }
 
-fn open_log(folder: &Path) -> Result<RocksLog, StorageError> {
+fn open_log(directory: &Path) -> Result<RocksLog, StorageError> {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
-    RocksLog::open(folder, RocksLogConfig::new(NodeId(1), 7, 42, bootstrap))
+    RocksLog::open(directory, RocksLogConfig::new(NodeId(1), 7, 42, bootstrap))
 }
 
 fn entry(term: u64, index: u64) -> Entry {

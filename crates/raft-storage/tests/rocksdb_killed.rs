@@ -21,8 +21,8 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
 const NAME: &str = "killed_at_200_random_points_the_state_equals_a_replay";
-/// The environment variables with the folder and the seed of the process to be killed.
-const FOLDER: &str = "BALSA_KILLED_FOLDER";
+/// The environment variables with the directory and the seed of the process to be killed.
+const DIRECTORY: &str = "BALSA_KILLED_DIR";
 const SEED: &str = "BALSA_KILLED_SEED";
 
 const KILLS: u64 = 200;
@@ -31,19 +31,19 @@ const COUNTER: &[u8] = b"counter";
 
 #[test]
 fn killed_at_200_random_points_the_state_equals_a_replay() {
-    if let Ok(folder) = std::env::var(FOLDER) {
-        let seed = std::env::var(SEED).expect("comes with the folder");
-        run_worker(Path::new(&folder), seed.parse().expect("a number"));
+    if let Ok(directory) = std::env::var(DIRECTORY) {
+        let seed = std::env::var(SEED).expect("comes with the directory");
+        run_worker(Path::new(&directory), seed.parse().expect("a number"));
     }
-    let temporary = tempfile::tempdir().expect("a temporary folder");
-    let folder = temporary.path().join("victim");
+    let temporary = tempfile::tempdir().expect("a temporary directory");
+    let directory = temporary.path().join("victim");
     let mut replay = Replay::new();
     let mut kills = BTreeMap::<&str, u64>::new();
     let mut last = Report::default();
     for seed in 1..=KILLS {
-        last = kill(&folder, seed, last);
+        last = kill(&directory, seed, last);
         *kills.entry(last.activity).or_default() += 1;
-        let store = open(&folder).expect("opens after any interrupted operation");
+        let store = open(&directory).expect("opens after any interrupted operation");
         let view = store.view();
         let found = counter(&*view);
         let context = format!("seed {seed}, killed {} after {}", last.activity, last.committed);
@@ -58,7 +58,7 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
         assert_eq!(number(durable), found, "{context}: what is found after a crash is durable");
         drop((view, store));
         if seed % 5 == 0 {
-            the_newest_snapshot_is_whole(&folder, temporary.path(), &mut replay, &context);
+            the_newest_snapshot_is_whole(&directory, temporary.path(), &mut replay, &context);
         }
         last.durable = found;
         last.committed = found;
@@ -108,10 +108,10 @@ impl Report {
     }
 }
 
-/// Starts a process on the folder, and kills it at a point that depends on the seed.
-fn kill(folder: &Path, seed: u64, before: Report) -> Report {
+/// Starts a process on the directory, and kills it at a point that depends on the seed.
+fn kill(directory: &Path, seed: u64, before: Report) -> Report {
     let mut last = Report { activity: "starting", installing: None, ..before };
-    let (mut worker, mut lines) = Worker::start(folder, seed);
+    let (mut worker, mut lines) = Worker::start(directory, seed);
     // The reports after which the process is killed, and how many of them to wait for at most.
     // Without a report, it is killed soon after its start.
     let points =
@@ -141,11 +141,11 @@ fn kill(folder: &Path, seed: u64, before: Report) -> Report {
 struct Worker(Child);
 
 impl Worker {
-    fn start(folder: &Path, seed: u64) -> (Worker, BufReader<ChildStdout>) {
+    fn start(directory: &Path, seed: u64) -> (Worker, BufReader<ChildStdout>) {
         let this = std::env::current_exe().expect("a test knows its own file");
         let mut child = Command::new(this)
             .args([NAME, "--exact", "--nocapture"])
-            .env(FOLDER, folder)
+            .env(DIRECTORY, directory)
             .env(SEED, seed.to_string())
             .stdout(Stdio::piped())
             .spawn()
@@ -163,9 +163,9 @@ impl Drop for Worker {
     }
 }
 
-fn run_worker(folder: &Path, seed: u64) -> ! {
-    let store = open(folder).expect("opens");
-    let snapshots = snapshots(folder);
+fn run_worker(directory: &Path, seed: u64) -> ! {
+    let store = open(directory).expect("opens");
+    let snapshots = snapshots(directory);
     if store.install_unfinished() {
         store.finish_install().expect("finishes");
     }
@@ -219,15 +219,15 @@ fn report(word: &str, number: u64) {
 }
 
 fn the_newest_snapshot_is_whole(
-    folder: &Path,
+    directory: &Path,
     temporary: &Path,
     replay: &mut Replay,
     context: &str,
 ) {
-    let snapshots = snapshots(folder);
+    let snapshots = snapshots(directory);
     let Some(newest) = snapshots.newest() else { return };
     let index = newest.position.index.0;
-    let elsewhere = tempfile::tempdir_in(temporary).expect("a temporary folder");
+    let elsewhere = tempfile::tempdir_in(temporary).expect("a temporary directory");
     let store = open(elsewhere.path()).expect("opens");
     store.install(&mut *snapshots.open_newest().expect("is there")).expect("installs");
     let view = store.view();
@@ -235,19 +235,19 @@ fn the_newest_snapshot_is_whole(
     assert_eq!(digest(&*view), replay.digest(index), "{context}: the snapshot at {index}");
 }
 
-fn open(folder: &Path) -> Result<RocksState, StorageError> {
+fn open(directory: &Path) -> Result<RocksState, StorageError> {
     let mut config = RocksConfig::new(NodeId(1), 7, 42);
     config.options.block_cache_bytes = 1024 * 1024;
     config.options.write_buffer_bytes = 64 * 1024;
-    RocksState::open(&state_folder(folder), &SPACES, config)
+    RocksState::open(&state_dir(directory), &SPACES, config)
 }
 
-fn state_folder(folder: &Path) -> PathBuf {
-    folder.join("state")
+fn state_dir(directory: &Path) -> PathBuf {
+    directory.join("state")
 }
 
-fn snapshots(folder: &Path) -> FileSnapshots {
-    let files = OsFiles::new(folder.join("snapshots")).expect("is made");
+fn snapshots(directory: &Path) -> FileSnapshots {
+    let files = OsFiles::new(directory.join("snapshots")).expect("is made");
     FileSnapshots::open(std::sync::Arc::new(files)).expect("opens")
 }
 

@@ -11,26 +11,26 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Ballot, Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
 use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
 use raft_storage::{LogStore, LogWrite};
 
 const NAME: &str = "killed_at_50_points_the_log_holds_what_was_acknowledged";
-/// The environment variable with the folder of the process to be killed.
-const FOLDER: &str = "BALSA_KILLED_LOG";
+/// The environment variable with the directory of the process to be killed.
+const DIRECTORY: &str = "BALSA_KILLED_LOG";
 
 #[test]
 fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
-    if let Ok(folder) = std::env::var(FOLDER) {
-        write_until_killed(Path::new(&folder));
+    if let Ok(directory) = std::env::var(DIRECTORY) {
+        write_until_killed(Path::new(&directory));
     }
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let mut acknowledged = 0;
     for kill in 0..50_u64 {
-        acknowledged = write_and_kill(folder.path(), kill, acknowledged);
-        let log = open(folder.path());
+        acknowledged = write_and_kill(directory.path(), kill, acknowledged);
+        let log = open(directory.path());
         let found = log.recovered();
-        let group = found.ballot.term.0;
+        let group = found.hard_state.term.0;
         let context = format!("kill {kill}: {group} found, {acknowledged} acknowledged");
         assert!(group == acknowledged || group == acknowledged + 1, "{context}");
         assert_eq!(found.log.last().index, Index(2 * group), "{context}");
@@ -49,11 +49,11 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
 
 /// Starts a process that writes, and kills it some groups later. Returns the number of the last
 /// group that it acknowledged.
-fn write_and_kill(folder: &Path, kill: u64, before: u64) -> u64 {
+fn write_and_kill(directory: &Path, kill: u64, before: u64) -> u64 {
     let this = std::env::current_exe().expect("a test knows its own file");
     let mut child = Command::new(this)
         .args([NAME, "--exact", "--nocapture"])
-        .env(FOLDER, folder)
+        .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
         .spawn()
         .expect("starts");
@@ -82,15 +82,15 @@ impl Drop for Worker {
     }
 }
 
-/// Group n raises the ballot to term n and appends the entries 2n - 1 and 2n.
-fn write_until_killed(folder: &Path) -> ! {
-    let mut log = open(folder);
+/// Group n raises the hard state to term n and appends the entries 2n - 1 and 2n.
+fn write_until_killed(directory: &Path) -> ! {
+    let mut log = open(directory);
     let mut summary = log.recovered().log.clone();
-    for group in log.recovered().ballot.term.0 + 1.. {
+    for group in log.recovered().hard_state.term.0 + 1.. {
         let entries = vec![entry(2 * group - 1), entry(2 * group)];
         entries.iter().for_each(|entry| summary.append(entry).expect("follows"));
-        let ballot = Ballot { term: Term(group), vote: Some(NodeId(group)) };
-        let mut writes = vec![LogWrite::Ballot(ballot), LogWrite::Append(entries)];
+        let hard_state = HardState { term: Term(group), vote: Some(NodeId(group)) };
+        let mut writes = vec![LogWrite::HardState(hard_state), LogWrite::Append(entries)];
         if group % 40 == 0 {
             let kept = Index(2 * group - 30);
             writes.push(LogWrite::Purge(summary.meta_at(kept).expect("is there")));
@@ -108,12 +108,12 @@ fn write_until_killed(folder: &Path) -> ! {
     unreachable!("the numbers do not end before the process does")
 }
 
-fn open(folder: &Path) -> RocksLog {
+fn open(directory: &Path) -> RocksLog {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
     let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap);
     // Small, so that files are written often.
     config.write_buffer_bytes = 64 * 1024;
-    RocksLog::open(folder, config).expect("opens")
+    RocksLog::open(directory, config).expect("opens")
 }
 
 fn entry(index: u64) -> Entry {

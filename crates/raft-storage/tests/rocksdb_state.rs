@@ -1,5 +1,5 @@
 //! The state on RocksDB passes the conformance suite. Further tests check what is specific to it:
-//! what is durable, what a checkpoint contains, and which folders are removed.
+//! what is durable, what a checkpoint contains, and which directories are removed.
 #![cfg(feature = "rocksdb")]
 
 use std::fs;
@@ -17,17 +17,17 @@ use raft_storage::rocksdb::{RocksConfig, RocksState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
-/// States in a temporary folder. Closing a store writes nothing, so what was not flushed is lost
+/// States in a temporary directory. Closing a store writes nothing, so what was not flushed is lost
 /// when it is dropped.
 struct RocksStates {
-    folder: tempfile::TempDir,
-    /// Whether checkpoints are streamed, and not written to real folders.
+    directory: tempfile::TempDir,
+    /// Whether checkpoints are streamed, and not written to real directories.
     streamed: bool,
 }
 
 impl StateFixture for RocksStates {
     fn open(&mut self, spaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError> {
-        Ok(Box::new(RocksState::open(&self.folder.path().join("state"), spaces, small())?))
+        Ok(Box::new(RocksState::open(&self.directory.path().join("state"), spaces, small())?))
     }
 
     fn restart(&mut self) {}
@@ -36,24 +36,24 @@ impl StateFixture for RocksStates {
         if self.streamed {
             return Arc::new(FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("opens"));
         }
-        Arc::new(snapshots(self.folder.path()))
+        Arc::new(snapshots(self.directory.path()))
     }
 }
 
 #[test]
 fn the_state_store_passes_all_checks_with_linked_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { folder: temporary(), streamed: false }));
+    state_store(&mut |_| Box::new(RocksStates { directory: temporary(), streamed: false }));
 }
 
 #[test]
 fn the_state_store_passes_all_checks_with_streamed_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { folder: temporary(), streamed: true }));
+    state_store(&mut |_| Box::new(RocksStates { directory: temporary(), streamed: true }));
 }
 
 #[test]
 fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
-    let folder = temporary();
-    let store = open(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
     put(&store, 1);
     assert_eq!(durable(&store), 0, "committed, not flushed");
     store.flush().unwrap();
@@ -62,14 +62,14 @@ fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
     assert_eq!(read(&*store.view()), 2);
     assert!(store.size_bytes() > 0);
     drop(store);
-    assert_eq!(read(&*open(folder.path()).view()), 1);
+    assert_eq!(read(&*open(directory.path()).view()), 1);
 }
 
 #[test]
 fn a_checkpoint_does_not_include_later_commits() {
-    let folder = temporary();
-    let store = open(folder.path());
-    let snapshots = snapshots(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
+    let snapshots = snapshots(directory.path());
     for round in 0..3 {
         let first = 1 + round * 1_000;
         put(&store, first);
@@ -91,15 +91,15 @@ fn a_checkpoint_does_not_include_later_commits() {
         }
         assert_eq!(read(&*store.view()), first + 500);
     }
-    let root = folder.path().join("state");
+    let root = directory.path().join("state");
     drop(store.checkpoint().unwrap());
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
 }
 
 #[test]
 fn reclaim_frees_the_space_of_deleted_values() {
-    let folder = temporary();
-    let store = open(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
     (1..2_000).for_each(|number| put(&store, number));
     store.flush().unwrap();
     let full = store.size_bytes();
@@ -123,8 +123,8 @@ fn reclaim_frees_the_space_of_deleted_values() {
 
 #[test]
 fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
-    let folder = temporary();
-    let store = open(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
     let key = |number: u8| Bytes::from(vec![number]);
     // Each value fills a block of a file, so that equal values are not compressed either.
     let put = |number| Mutation::Put(Keyspace(1), key(number), random_bytes(5_000));
@@ -141,22 +141,22 @@ fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
 
 #[test]
 fn files_are_merged_only_if_there_is_space() {
-    let folder = temporary();
-    let store = open(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
     let tables = || {
-        let names = list(&folder.path().join("state/db-0000000000000001"));
+        let names = list(&directory.path().join("state/db-0000000000000001"));
         names.iter().filter(|name| name.ends_with(".sst")).count()
     };
-    store.keep_merges_within(0).unwrap();
+    store.keep_compactions_within(0).unwrap();
     for round in 1..=20 {
         // The keys must overlap. Otherwise the files would only be moved.
         put(&store, 100 - round);
         put(&store, round);
         store.flush().unwrap();
-        assert!(store.keep_merges_within(0).unwrap() > 0);
+        assert!(store.keep_compactions_within(0).unwrap() > 0);
     }
     assert_eq!(tables(), 40, "nothing was merged");
-    assert_eq!(store.keep_merges_within(u64::MAX).unwrap(), 0, "there is room for everything");
+    assert_eq!(store.keep_compactions_within(u64::MAX).unwrap(), 0, "there is room for everything");
     let began = Instant::now();
     while tables() == 40 {
         assert!(began.elapsed() < Duration::from_secs(60), "nothing is merged");
@@ -167,13 +167,13 @@ fn files_are_merged_only_if_there_is_space() {
 
 #[test]
 fn a_checkpoint_links_tables() {
-    let folder = temporary();
-    let store = open(folder.path());
-    let snapshots = snapshots(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
+    let snapshots = snapshots(directory.path());
     (1..200).for_each(|number| put(&store, number));
     let mut sink = snapshots.create().unwrap();
     let view = store.checkpoint().unwrap().write(&mut *sink).unwrap();
-    let target = sink.folder().unwrap();
+    let target = sink.directory().unwrap();
     let mut tables = 0;
     for name in list(&target) {
         let known =
@@ -194,17 +194,17 @@ fn a_checkpoint_links_tables() {
 /// many clients may have few free file descriptors.
 #[test]
 fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
-    let folder = temporary();
+    let directory = temporary();
     let names: Vec<String> = (0..200).map(|number| format!("space-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let store = RocksState::open(&folder.path().join("state"), &names, small()).unwrap();
+    let store = RocksState::open(&directory.path().join("state"), &names, small()).unwrap();
     let spaces = || (0..names.len()).map(|number| Keyspace(number as u8));
     let put = |space| Mutation::Put(space, Bytes::from("k"), Bytes::from("v"));
     store.commit(spaces().map(put).collect()).unwrap();
-    let snapshots = snapshots(folder.path());
+    let snapshots = snapshots(directory.path());
     let mut sink = snapshots.create().unwrap();
     let view = store.checkpoint().unwrap().write(&mut *sink).unwrap();
-    let target = sink.folder().unwrap();
+    let target = sink.directory().unwrap();
     assert!(list(&target).iter().filter(|name| name.ends_with(".sst")).count() >= names.len());
     for space in spaces() {
         assert_eq!(view.scan(space, b"", None, Order::Ascending).count(), 1);
@@ -217,15 +217,15 @@ fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
 
 #[test]
 fn a_replaced_state_is_removed_with_its_last_view() {
-    let folder = temporary();
-    let store = open(folder.path());
-    let snapshots = snapshots(folder.path());
+    let directory = temporary();
+    let store = open(directory.path());
+    let snapshots = snapshots(directory.path());
     put(&store, 1);
     snapshot(&store, &snapshots);
     put(&store, 2);
     let before = store.view();
     store.install(&mut *snapshots.open_newest().unwrap()).unwrap();
-    let replaced = folder.path().join("state/db-0000000000000001");
+    let replaced = directory.path().join("state/db-0000000000000001");
     assert!(replaced.exists());
     assert_eq!((read(&*before), read(&*store.view())), (2, 1));
     drop(before);
@@ -234,10 +234,10 @@ fn a_replaced_state_is_removed_with_its_last_view() {
 
 #[test]
 fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
-    let folder = temporary();
-    let root = folder.path().join("state");
-    let store = open(folder.path());
-    let snapshots = snapshots(folder.path());
+    let directory = temporary();
+    let root = directory.path().join("state");
+    let store = open(directory.path());
+    let snapshots = snapshots(directory.path());
     put(&store, 1);
     snapshot(&store, &snapshots);
     put(&store, 2);
@@ -251,7 +251,7 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
 
     // The new pointer is durable, and the old database still exists.
     copy(saved_database.path(), &old_database);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert!(store.install_unfinished());
     assert_eq!(read(&*store.view()), 1);
     assert!(!old_database.exists());
@@ -261,7 +261,7 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
     copy(saved_database.path(), &old_database);
     fs::rename(root.join("current"), root.join("current.tmp")).unwrap();
     fs::copy(saved_pointer.path().join("current"), root.join("current")).unwrap();
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert!(!store.install_unfinished());
     assert_eq!(read(&*store.view()), 2);
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
@@ -269,14 +269,14 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
 
 #[test]
 fn incomplete_files_of_a_crash_are_removed() {
-    let folder = temporary();
-    let root = folder.path().join("state");
+    let directory = temporary();
+    let root = directory.path().join("state");
     // Without an identity the creation did not finish.
     for name in ["db-0000000000000001", "db-0000000000000007"] {
         fs::create_dir_all(root.join(name)).unwrap();
         fs::write(root.join(name).join("CURRENT"), "half").unwrap();
     }
-    let store = open(folder.path());
+    let store = open(directory.path());
     put(&store, 1);
     store.flush().unwrap();
     drop(store);
@@ -285,20 +285,20 @@ fn incomplete_files_of_a_crash_are_removed() {
         fs::write(root.join(name).join("000001.sst"), "half").unwrap();
     }
     fs::write(root.join("current.tmp"), "half").unwrap();
-    assert_eq!(read(&*open(folder.path()).view()), 1);
+    assert_eq!(read(&*open(directory.path()).view()), 1);
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
 }
 
 #[test]
-fn after_an_error_all_writes_are_refused() {
-    let folder = temporary();
-    let store = open(folder.path());
+fn after_an_error_all_writes_are_rejected() {
+    let directory = temporary();
+    let store = open(directory.path());
     put(&store, 1);
-    fs::remove_dir_all(folder.path().join("state/db-0000000000000001")).unwrap();
+    fs::remove_dir_all(directory.path().join("state/db-0000000000000001")).unwrap();
     store.flush().unwrap_err();
-    for refused in [store.flush(), store.commit(vec![]), store.finish_install()] {
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("an earlier write failed"), "{refused}");
+    for rejected in [store.flush(), store.commit(vec![]), store.finish_install()] {
+        let rejected = rejected.unwrap_err().to_string();
+        assert!(rejected.contains("an earlier write failed"), "{rejected}");
     }
     assert!(store.checkpoint().is_err());
 }
@@ -306,9 +306,9 @@ fn after_an_error_all_writes_are_refused() {
 /// The members of a cluster may use different stores.
 #[test]
 fn memory_and_rocksdb_read_each_others_snapshots() {
-    let folder = temporary();
-    let snapshots = snapshots(folder.path());
-    let on_disk = open(folder.path());
+    let directory = temporary();
+    let snapshots = snapshots(directory.path());
+    let on_disk = open(directory.path());
     // More than one batch.
     (1..=2_000).for_each(|number| put(&on_disk, number));
     snapshot(&on_disk, &snapshots);
@@ -323,15 +323,15 @@ fn memory_and_rocksdb_read_each_others_snapshots() {
     on_disk.finish_install().unwrap();
     assert_eq!(all(&*on_disk.view()), all(&*in_memory.view()));
     drop(on_disk);
-    assert_eq!(read(&*open(folder.path()).view()), 2_001, "it is durable");
+    assert_eq!(read(&*open(directory.path()).view()), 2_001, "it is durable");
 }
 
 /// The state is merged while it is written. A later merge of the whole state in one step would need
 /// a lot of space.
 #[test]
 fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
-    let folder = temporary();
-    let snapshots = snapshots(folder.path());
+    let directory = temporary();
+    let snapshots = snapshots(directory.path());
     let in_memory = MemoryState::open(&MemoryDisk::new(), &SPACES).unwrap();
     let value = random_bytes(1024 * 1024);
     let row = |key| Mutation::Put(Keyspace(1), Bytes::copy_from_slice(&[key]), value.clone());
@@ -339,52 +339,52 @@ fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
     snapshot(&in_memory, &snapshots);
 
     let mut config = small();
-    config.options.merges_wait_for_space = true;
-    let on_disk = RocksState::open(&folder.path().join("state"), &SPACES, config).unwrap();
+    config.options.compactions_wait_for_space = true;
+    let on_disk = RocksState::open(&directory.path().join("state"), &SPACES, config).unwrap();
     on_disk.install(&mut *snapshots.open_newest().unwrap()).unwrap();
-    let merging = on_disk.keep_merges_within(0).unwrap();
+    let merging = on_disk.keep_compactions_within(0).unwrap();
     assert!(merging < 2 * 1024 * 1024, "a merge needs {merging} bytes for a while");
 }
 
 #[test]
-fn an_unknown_snapshot_is_refused_and_leaves_no_files() {
-    let folder = temporary();
-    let store = open(folder.path());
-    let snapshots = snapshots(folder.path());
+fn an_unknown_snapshot_is_rejected_and_leaves_no_files() {
+    let directory = temporary();
+    let store = open(directory.path());
+    let snapshots = snapshots(directory.path());
     let mut sink = snapshots.create().unwrap();
     sink.begin_file("state").unwrap();
     sink.write(b"SOMEBODY'S").unwrap();
     sink.finish(meta()).unwrap();
-    let refused = store.install(&mut *snapshots.open_newest().unwrap()).unwrap_err().to_string();
-    assert!(refused.contains("another kind of store"), "{refused}");
+    let rejected = store.install(&mut *snapshots.open_newest().unwrap()).unwrap_err().to_string();
+    assert!(rejected.contains("another kind of store"), "{rejected}");
     drop(store);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert!(!store.install_unfinished());
-    let root = folder.path().join("state");
+    let root = directory.path().join("state");
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
 }
 
 #[test]
-fn a_wrong_folder_is_refused() {
-    let folder = temporary();
-    let root = folder.path().join("state");
-    let store = open(folder.path());
-    let refused = |spaces: &[&str], config, what: &str| {
-        let error = RocksState::open(&root, spaces, config).err().expect("is refused");
-        assert!(matches!(error, StorageError::Refused { .. }), "{error}");
+fn a_wrong_directory_is_rejected() {
+    let directory = temporary();
+    let root = directory.path().join("state");
+    let store = open(directory.path());
+    let rejected = |spaces: &[&str], config, what: &str| {
+        let error = RocksState::open(&root, spaces, config).err().expect("is rejected");
+        assert!(matches!(error, StorageError::Rejected { .. }), "{error}");
         assert!(error.to_string().contains(what), "{error}");
         assert!(error.to_string().contains("state"), "{error}");
     };
-    refused(&SPACES, small(), "another process uses it");
+    rejected(&SPACES, small(), "another process uses it");
     let view = store.view();
     drop(store);
-    refused(&SPACES, small(), "drop all views");
+    rejected(&SPACES, small(), "drop all views");
     drop(view);
-    refused(&SPACES, RocksConfig { node: NodeId(2), ..small() }, "belongs to node");
-    refused(&SPACES, RocksConfig { cluster: 8, ..small() }, "belongs to cluster");
-    refused(&["one"], small(), "written with the spaces");
-    refused(&["one", "two", "three"], small(), "written with the spaces");
-    let id = open(folder.path()).storage_id();
+    rejected(&SPACES, RocksConfig { node: NodeId(2), ..small() }, "belongs to node");
+    rejected(&SPACES, RocksConfig { cluster: 8, ..small() }, "belongs to cluster");
+    rejected(&["one"], small(), "written with the spaces");
+    rejected(&["one", "two", "three"], small(), "written with the spaces");
+    let id = open(directory.path()).storage_id();
     let again = RocksState::open(&root, &SPACES, RocksConfig { seed: 99, ..small() }).unwrap();
     assert_eq!(again.storage_id(), id, "another seed does not change the id");
 }
@@ -400,8 +400,8 @@ fn small() -> RocksConfig {
     config
 }
 
-fn open(folder: &Path) -> RocksState {
-    RocksState::open(&folder.join("state"), &SPACES, small()).expect("opens")
+fn open(directory: &Path) -> RocksState {
+    RocksState::open(&directory.join("state"), &SPACES, small()).expect("opens")
 }
 
 /// Commits a number as the value of the key `number`, and a row whose key is the number.
@@ -440,8 +440,8 @@ fn snapshot(store: &dyn StateStore, snapshots: &FileSnapshots) {
     sink.finish(meta()).expect("finishes");
 }
 
-fn snapshots(folder: &Path) -> FileSnapshots {
-    let files = OsFiles::new(folder.join("snapshots")).expect("is made");
+fn snapshots(directory: &Path) -> FileSnapshots {
+    let files = OsFiles::new(directory.join("snapshots")).expect("is made");
     FileSnapshots::open(Arc::new(files)).expect("opens")
 }
 
@@ -449,8 +449,8 @@ fn meta() -> SnapshotMeta {
     SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]))
 }
 
-fn list(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("is there");
+fn list(directory: &Path) -> Vec<String> {
+    let entries = fs::read_dir(directory).expect("is there");
     let name = |entry: Result<fs::DirEntry, _>| entry.expect("reads").file_name().into_string();
     let mut names: Vec<_> = entries.map(|entry| name(entry).expect("is UTF-8")).collect();
     names.sort();
@@ -477,5 +477,5 @@ fn random_bytes(length: usize) -> Bytes {
 }
 
 fn temporary() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary folder")
+    tempfile::tempdir().expect("a temporary directory")
 }

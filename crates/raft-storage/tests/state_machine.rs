@@ -202,7 +202,7 @@ mod on_rocksdb {
     use super::*;
 
     struct RocksFixture {
-        folder: tempfile::TempDir,
+        directory: tempfile::TempDir,
     }
 
     impl MachineFixture for RocksFixture {
@@ -210,14 +210,14 @@ mod on_rocksdb {
 
         fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Appender, StorageError> {
             let config = RocksConfig::new(NodeId(1), 7, 42);
-            let store = RocksState::open(&self.folder.path().join("state"), &["all"], config)?;
+            let store = RocksState::open(&self.directory.path().join("state"), &["all"], config)?;
             Ok(Appender::open(Arc::new(store), bootstrap, Fault::None))
         }
 
         fn restart(&mut self) {}
 
         fn snapshots(&mut self) -> Arc<dyn SnapshotStore> {
-            let files = OsFiles::new(self.folder.path().join("snapshots")).unwrap();
+            let files = OsFiles::new(self.directory.path().join("snapshots")).unwrap();
             Arc::new(FileSnapshots::open(Arc::new(files)).unwrap())
         }
 
@@ -232,7 +232,7 @@ mod on_rocksdb {
 
     #[test]
     fn a_correct_machine_passes() {
-        state_machine(&mut |_| RocksFixture { folder: tempfile::tempdir().unwrap() });
+        state_machine(&mut |_| RocksFixture { directory: tempfile::tempdir().unwrap() });
     }
 }
 

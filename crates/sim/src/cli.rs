@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_are_refused() {
+    fn invalid_arguments_are_rejected() {
         for line in [
             &["sim", "run", "--seeds", "0"][..],
             &["sim", "run", "--nodes", "8"],

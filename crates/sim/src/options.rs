@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_numbers_are_refused() {
+    fn invalid_numbers_are_rejected() {
         for (text, word) in
             [("", "\"\""), ("1,x", "\"x\""), ("9-3", "9-3"), ("0-4294967295", "range")]
         {

@@ -67,7 +67,7 @@ impl Failure {
             Failure::RefusedToStart(_) => STARTS_AGAIN,
             Failure::Stopped(_) => "nodes stop only when their disks fail",
             Failure::Flooded(_) => "traffic is bounded",
-            Failure::Accepted(_) => "damaged frames are refused",
+            Failure::Accepted(_) => "damaged frames are rejected",
             Failure::Panicked(_) => "no panic",
         }
     }

@@ -160,15 +160,15 @@ impl fmt::Display for Outcome {
                 Some(revision) => write!(f, "written, revision {revision}"),
                 None => f.write_str("written"),
             },
-            Outcome::Written(_, Err(error)) => write!(f, "applied and refused: {error}"),
+            Outcome::Written(_, Err(error)) => write!(f, "applied and rejected: {error}"),
             Outcome::NotWritten => f.write_str("not written"),
             Outcome::Unknown => f.write_str("outcome unknown"),
             Outcome::Read(Ok(found)) => {
                 write!(f, "{} keys at revision {}", found.kvs.len(), found.revision)
             }
-            Outcome::Read(Err(error)) => write!(f, "read refused: {error}"),
+            Outcome::Read(Err(error)) => write!(f, "read rejected: {error}"),
             Outcome::Checked(_, Ok(())) => f.write_str("permitted"),
-            Outcome::Checked(_, Err(error)) => write!(f, "refused: {error}"),
+            Outcome::Checked(_, Err(error)) => write!(f, "rejected: {error}"),
             Outcome::NotRead => f.write_str("not read"),
             Outcome::Lease(LeaseOutcome::Renewed { ttl_seconds, .. }) => {
                 write!(f, "renewed for {ttl_seconds} s")

@@ -72,7 +72,7 @@ fn promises_before_the_disk_has_them_are_found() {
 
 #[test]
 fn entries_before_their_term_are_found() {
-    assert_found("log-before-ballot");
+    assert_found("log-before-hard-state");
 }
 
 #[test]

@@ -47,8 +47,8 @@ fn long_seeds_pass() {
 #[test]
 fn seeds_that_once_found_a_bug_pass() {
     let mut number = 0;
-    for file in fs::read_dir(crate_folder().join("seeds")).expect("the folder is there") {
-        let path = file.expect("the folder can be read").path();
+    for file in fs::read_dir(crate_dir().join("seeds")).expect("the directory is there") {
+        let path = file.expect("the directory can be read").path();
         let words = fs::read_to_string(&path).expect("a seed is text");
         let sim = Command::new(env!("CARGO_BIN_EXE_sim"))
             .arg("replay")
@@ -64,9 +64,9 @@ fn seeds_that_once_found_a_bug_pass() {
     assert!(number > 0, "there is no seed");
 }
 
-/// The folder of this crate as cargo names it now. Checkouts may share a target folder, so another
+/// The directory of this crate as cargo names it now. Checkouts may share a target directory, so another
 /// one may have compiled this test.
-fn crate_folder() -> PathBuf {
+fn crate_dir() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }

@@ -194,8 +194,8 @@ Latency distribution:
 
     #[test]
     fn a_program_without_a_report_is_named_in_the_error() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = folder.path().join("log");
+        let directory = tempfile::tempdir().expect("a directory");
+        let log = directory.path().join("log");
         let error = run_benchmark(Path::new("/bin/echo"), &plan(Operation::Put), log)
             .expect_err("echo prints no report")
             .to_string();

@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn errors_are_named() {
-        let message = |plan: Plan| plan.check().expect_err("is refused").to_string();
+        let message = |plan: Plan| plan.check().expect_err("is rejected").to_string();
         assert!(message(Plan { endpoints: vec![], ..plan() }).contains("no endpoint"));
         for endpoint in ["a", "a:", "a:0", "http://a:1", ":1", "a:99999"] {
             let message = message(Plan { endpoints: vec![endpoint.into()], ..plan() });

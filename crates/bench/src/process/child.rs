@@ -62,13 +62,13 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// [`ProcessError::NotStarted`] and [`ProcessError::NoFolder`] (of the log). If the process
+    /// [`ProcessError::NotStarted`] and [`ProcessError::NoDirectory`] (of the log). If the process
     /// starts and ends immediately, only [`check`](Self::check) returns an error.
     pub fn start(&mut self) -> Result<(), ProcessError> {
         if self.child.is_some() {
             return Ok(());
         }
-        let log = self.open_log().map_err(|source| ProcessError::NoFolder {
+        let log = self.open_log().map_err(|source| ProcessError::NoDirectory {
             path: self.spec.log.display().to_string(),
             source,
         })?;
@@ -213,8 +213,8 @@ impl Process {
     }
 
     fn open_log(&self) -> io::Result<File> {
-        if let Some(folder) = self.spec.log.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(directory) = self.spec.log.parent() {
+            fs::create_dir_all(directory)?;
         }
         OpenOptions::new().create(true).append(true).open(&self.spec.log)
     }
@@ -259,13 +259,13 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(30);
 
-    fn shell(folder: &Path, script: &str) -> Process {
+    fn shell(directory: &Path, script: &str) -> Process {
         Process::new(Spec {
             name: "shell".into(),
             program: "/bin/sh".into(),
             args: vec!["-c".into(), script.into()],
             env: vec![("WORD".into(), "said".into())],
-            log: folder.join("logs/shell.log"),
+            log: directory.join("logs/shell.log"),
         })
     }
 
@@ -279,9 +279,9 @@ mod tests {
 
     #[test]
     fn a_process_is_stopped_paused_and_killed() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let script = "trap 'echo stopped; exit 3' TERM; echo ready; while :; do sleep 0.01; done";
-        let mut process = shell(folder.path(), script);
+        let mut process = shell(directory.path(), script);
         process.start().expect("starts");
         wait_for_output(&process, "ready");
         process.check().expect("runs");
@@ -305,8 +305,8 @@ mod tests {
 
     #[test]
     fn an_unexpected_end_is_reported_with_the_log() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut process = shell(folder.path(), "echo last words $WORD; exit 7");
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut process = shell(directory.path(), "echo last words $WORD; exit 7");
         process.start().expect("starts");
         let began = Instant::now();
         let error = loop {
@@ -322,8 +322,8 @@ mod tests {
 
     #[test]
     fn a_missing_program_is_named() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut process = shell(folder.path(), "");
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut process = shell(directory.path(), "");
         process.spec_mut().program = "/nowhere/balsa".into();
         let error = process.start().expect_err("the program does not exist");
         assert!(error.to_string().contains("/nowhere/balsa could not be started"), "{error}");
@@ -331,8 +331,8 @@ mod tests {
 
     #[test]
     fn a_dropped_process_is_killed() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut process = shell(folder.path(), "while :; do sleep 0.01; done");
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut process = shell(directory.path(), "while :; do sleep 0.01; done");
         process.start().expect("starts");
         let pid = process.pid().expect("runs");
         drop(process);

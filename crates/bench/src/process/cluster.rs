@@ -25,8 +25,8 @@ pub struct Options {
     pub program: PathBuf,
     /// The number of nodes, at least one.
     pub nodes: usize,
-    /// The folder for the nodes' data (in `n1`, `n2` and so on) and logs.
-    pub folder: PathBuf,
+    /// The directory for the nodes' data (in `n1`, `n2` and so on) and logs.
+    pub directory: PathBuf,
     /// Additional flags for each node.
     pub args: Vec<String>,
     /// Additional environment variables for each node.
@@ -248,7 +248,7 @@ impl Node {
         let endpoint = format!("{ip}:{}", client_port(node));
         let client_url = format!("http://{endpoint}");
         let peer_url = peer_url(ip, node);
-        let data = options.folder.join(name(node));
+        let data = options.directory.join(name(node));
         let flags = [
             ("--name", OsString::from(name(node))),
             ("--data-dir", data.into_os_string()),
@@ -266,7 +266,7 @@ impl Node {
             program: options.program.clone(),
             args: flags.chain(options.args.iter().map(OsString::from)).collect(),
             env: options.env.clone(),
-            log: options.folder.join(format!("{}.log", name(node))),
+            log: options.directory.join(format!("{}.log", name(node))),
         };
         let connection = Connection::new(&endpoint);
         Self { process: Process::new(spec), endpoint, connection }
@@ -291,14 +291,14 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_millis(300);
 
-    fn options(program: &str, folder: PathBuf) -> Options {
-        Options { program: program.into(), nodes: 2, folder, args: vec![], env: vec![] }
+    fn options(program: &str, directory: PathBuf) -> Options {
+        Options { program: program.into(), nodes: 2, directory, args: vec![], env: vec![] }
     }
 
     #[tokio::test]
     async fn a_node_knows_all_members() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut cluster = Cluster::new(&options("/bin/true", folder.path().into()));
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut cluster = Cluster::new(&options("/bin/true", directory.path().into()));
         let endpoints = cluster.endpoints();
         assert!(endpoints[0].ends_with(":2379") && endpoints[1].ends_with(":2389"));
         let ip = endpoints[0].split(':').next().expect("host:port").to_owned();
@@ -309,8 +309,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_stops_when_a_node_has_ended() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut cluster = Cluster::new(&options("/bin/false", folder.path().into()));
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut cluster = Cluster::new(&options("/bin/false", directory.path().into()));
         cluster.start().expect("starts");
         let error = cluster.ready(Duration::from_secs(30)).await.expect_err("ended");
         assert!(matches!(error, ProcessError::Ended { .. }), "{error}");
@@ -318,8 +318,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_time_limit_is_reported() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut cluster = Cluster::new(&options("/bin/false", folder.path().into()));
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut cluster = Cluster::new(&options("/bin/false", directory.path().into()));
         let error = cluster.leader(LIMIT).await.expect_err("no node runs");
         let text = error.to_string();
         assert!(text.contains("waited 300ms for a leader"), "{text}");

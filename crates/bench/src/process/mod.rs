@@ -29,9 +29,9 @@ pub enum ProcessError {
         /// The system's error.
         source: io::Error,
     },
-    /// A folder or a log file could not be prepared.
+    /// A directory or a log file could not be prepared.
     #[error("{path} could not be prepared: {source}")]
-    NoFolder {
+    NoDirectory {
         /// The path.
         path: String,
         /// The system's error.

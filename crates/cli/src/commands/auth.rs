@@ -22,7 +22,7 @@ type Api = AuthClient<Channel>;
 /// Runs a subcommand of `auth`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run_auth(globals: &Globals, command: Option<AuthCommand>) -> Result<(), Failure> {
     match command {
         None => print_help(&["auth"], &[]),
@@ -67,7 +67,7 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
 /// Runs a subcommand of `user`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("user {command} requires {what} as its argument");
     match command {
@@ -143,7 +143,7 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
 /// Runs a subcommand of `role`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("role {command} command requires {what} as its argument");
     match command {
@@ -244,7 +244,7 @@ async fn change<Q: Clone, A: Message>(
     done: String,
 ) -> Result<(), Failure> {
     let mut session = Session { kind: RequestKind::Write, ..Session::new(globals)? };
-    session.output.refuse_table()?;
+    session.output.reject_table()?;
     let answer = session.ask(method, request).await?;
     session.print(&answer, AuthContent::Done(done))
 }

@@ -77,7 +77,7 @@ async fn check_perf(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result
     let load = find(&PERF, &args.load)?;
     let settings = Settings::resolve(globals)?;
     let mut signals = EndSignals::receive()?;
-    refuse_existing(&settings, prefix, "'").await?;
+    reject_existing(&settings, prefix, "'").await?;
     // The keys have 256 bytes and the values 1024, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 256, 1024).await?;
     let per_second = u32::try_from(load.keys).unwrap_or(u32::MAX);
@@ -109,7 +109,7 @@ async fn check_datascale(globals: &Globals, args: &CheckLoad, prefix: &str) -> R
     let load = find(&DATASCALE, &args.load)?;
     let settings = Settings::resolve(globals)?;
     let mut signals = EndSignals::receive()?;
-    refuse_existing(&settings, prefix, "").await?;
+    reject_existing(&settings, prefix, "").await?;
     let before = resident_memory(&settings, "before").await?;
     // The keys and the values have 512 bytes each, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 512, 512).await?;
@@ -148,9 +148,9 @@ fn find<'a>(loads: &'a [Load; 4], name: &str) -> Result<&'a Load, Failure> {
     })
 }
 
-/// Refuses a prefix that has keys, since they would be deleted. The message has `mark` before and
+/// Rejects a prefix that has keys, since they would be deleted. The message has `mark` before and
 /// after the command that it names, as in etcdctl.
-async fn refuse_existing(settings: &Settings, prefix: &str, mark: &str) -> Result<(), Failure> {
+async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Result<(), Failure> {
     let found = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
         let options = GetOptions::new().with_prefix().with_limit(1).with_keys_only();
         Ok(connection.kv().get(prefix, Some(options)).await?)

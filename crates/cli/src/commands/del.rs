@@ -19,7 +19,7 @@ const CANCEL_PAUSE: Duration = Duration::from_secs(2);
 /// Deletes keys, and prints the response.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
     let (key, options) = request(args)?;
     let settings = Settings::resolve(globals)?;

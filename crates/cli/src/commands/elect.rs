@@ -19,7 +19,7 @@ const TTL: i64 = 60;
 /// Leads until a signal comes, or shows each leader.
 ///
 /// # Errors
-/// The arguments are wrong, the server refuses, or the leadership was lost.
+/// The arguments are wrong, the server rejects, or the leadership was lost.
 pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
     let (name, proposal) = match args.words.as_slice() {
         [_] if !args.listen => {
@@ -35,7 +35,7 @@ pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
         }
     };
     let settings = Settings::resolve(globals)?;
-    settings.output.refuse_table()?;
+    settings.output.reject_table()?;
     let mut signals = EndSignals::receive()?;
     let name = bytes(name);
     match proposal {

@@ -156,7 +156,7 @@ async fn query_all<T: 'static>(
 }
 
 /// Checks one endpoint. A linearizable read shows that it has a leader and a quorum, and the alarms
-/// show what it refuses.
+/// show what it rejects.
 async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     let started = Instant::now();
     let outcome = run_request(settings, endpoint, RequestKind::Read, async |mut connection| {

@@ -13,7 +13,7 @@ use crate::settings::Settings;
 /// Reads keys, and prints the response.
 ///
 /// # Errors
-/// The arguments are wrong, the server refuses, or the format does not support the response.
+/// The arguments are wrong, the server rejects, or the format does not support the response.
 pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
     let (key, options) = request(args)?;
     let settings = Settings::resolve(globals)?;

@@ -17,7 +17,7 @@ use crate::terminal;
 /// Runs a subcommand.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run(globals: &Globals, args: LeaseArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["lease"], &[]),
@@ -101,7 +101,7 @@ async fn keep_alive(globals: &Globals, words: &[OsString], once: bool) -> Result
 /// The settings. The format `table` is an error, because it does not support leases.
 fn resolve(globals: &Globals) -> Result<Settings, Failure> {
     let settings = Settings::resolve(globals)?;
-    settings.output.refuse_table()?;
+    settings.output.reject_table()?;
     Ok(settings)
 }
 

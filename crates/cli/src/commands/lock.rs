@@ -25,7 +25,7 @@ const END_TIME: Duration = Duration::from_secs(10);
 /// Acquires the lock. Releases it after a command has ended, or after a signal.
 ///
 /// # Errors
-/// The name is missing, the server refuses, the lock was lost, or the command has failed.
+/// The name is missing, the server rejects, the lock was lost, or the command has failed.
 pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
     let Some((name, command)) = args.words.split_first() else {
         return Err(bad_arguments(
@@ -33,7 +33,7 @@ pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
         ));
     };
     let settings = Settings::resolve(globals)?;
-    settings.output.refuse_table()?;
+    settings.output.reject_table()?;
     let mut signals = EndSignals::receive()?;
     let ttl = if args.ttl > 0 { args.ttl } else { DEFAULT_TTL };
     let (mut contender, mut session) = Contender::enter(&settings, &bytes(name), b"", ttl).await?;

@@ -22,7 +22,7 @@ use crate::terminal;
 /// Lists the alarms, or clears them all.
 ///
 /// # Errors
-/// There are arguments, or the server refuses.
+/// There are arguments, or the server rejects.
 pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure> {
     let (words, name, kind) = match &args.command {
         None => return print_help(&["alarm"], &[]),
@@ -30,10 +30,10 @@ pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure
         Some(AlarmCommand::List { words }) => (words, "list", RequestKind::Read),
         Some(AlarmCommand::Disarm { words }) => (words, "disarm", RequestKind::Write),
     };
-    refuse_arguments(words, name)?;
+    reject_arguments(words, name)?;
     let settings = Settings::resolve(globals)?;
     if kind == RequestKind::Write {
-        settings.output.refuse_table()?;
+        settings.output.reject_table()?;
     }
     let answer = run_request(&settings, &settings.endpoints, kind, async |connection| {
         let client = MaintenanceClient::new(connection.channel);
@@ -73,7 +73,7 @@ fn to_alarms(answer: AlarmResponse) -> Alarms {
     Alarms { header: answer.header.map(header), raised, protobuf }
 }
 
-fn refuse_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
+fn reject_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
     match words {
         [] => Ok(()),
         _ => Err(bad_arguments(&format!("alarm {name} command accepts no arguments"))),
@@ -83,7 +83,7 @@ fn refuse_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
 /// Compacts the history, and prints the revision.
 ///
 /// # Errors
-/// The revision is missing or no number, or the server refuses it.
+/// The revision is missing or no number, or the server rejects it.
 pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("compaction command needs 1 argument"));
@@ -136,7 +136,7 @@ pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Fail
 /// Transfers the leadership to another member.
 ///
 /// # Errors
-/// The id is malformed, no endpoint is the leader, or the leader refuses.
+/// The id is malformed, no endpoint is the leader, or the leader rejects.
 pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
@@ -172,9 +172,9 @@ mod tests {
     use crate::print::{Format, Output};
 
     #[test]
-    fn arguments_are_refused_with_etcdctls_message() {
-        assert_eq!(refuse_arguments(&[], "list"), Ok(()));
-        let failure = refuse_arguments(&["x".into()], "disarm").expect_err("it takes none");
+    fn arguments_are_rejected_with_etcdctls_message() {
+        assert_eq!(reject_arguments(&[], "list"), Ok(()));
+        let failure = reject_arguments(&["x".into()], "disarm").expect_err("it takes none");
         assert_eq!(failure.message(), "alarm disarm command accepts no arguments");
     }
 

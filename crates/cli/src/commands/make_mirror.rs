@@ -43,7 +43,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Copies until an error occurs or a signal comes.
 ///
 /// # Errors
-/// The arguments are wrong, or one of the clusters refuses a request.
+/// The arguments are wrong, or one of the clusters rejects a request.
 pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("make-mirror takes one destination argument"));

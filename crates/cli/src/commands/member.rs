@@ -22,7 +22,7 @@ use crate::settings::Settings;
 /// Lists the members, or changes them.
 ///
 /// # Errors
-/// The arguments are wrong, or the server refuses.
+/// The arguments are wrong, or the server rejects.
 pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
     let change = match args.command {
         None => return print_help(&["member"], &[]),
@@ -66,7 +66,7 @@ async fn run_list(globals: &Globals, consistency: &str) -> Result<(), Failure> {
 /// on the channel itself.
 ///
 /// # Errors
-/// The server refuses.
+/// The server rejects.
 pub async fn list(
     connection: Connection,
     linearizable: bool,
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_refused_with_etcdctls_message() {
+    fn arguments_are_rejected_with_etcdctls_message() {
         for (given, urls, why) in [
             (&[][..], "http://a:1", "member name not provided"),
             (&["n"], "", "member peer urls not provided"),

@@ -206,7 +206,7 @@ fn parse_range(
         ));
     }
     let key = bytes(first);
-    // An empty key means all keys. The server refuses an empty key, so the range begins with the
+    // An empty key means all keys. The server rejects an empty key, so the range begins with the
     // smallest possible one.
     let all = key.is_empty() && (prefix || from_key);
     match words.get(1) {

@@ -75,7 +75,7 @@ impl EndSignals {
     /// Begins to receive the signals.
     ///
     /// # Errors
-    /// The system refuses it.
+    /// The system rejects it.
     pub fn receive() -> Result<EndSignals, Failure> {
         let receive = |kind| {
             signal(kind).map_err(|error| {

@@ -50,7 +50,7 @@ impl Session {
                 Ok(Some(_)) => {}
                 Ok(None) => return,
                 Err(failure) => {
-                    return print_note(format_args!("renewal refused: {}", failure.message()));
+                    return print_note(format_args!("renewal rejected: {}", failure.message()));
                 }
             }
         }
@@ -62,7 +62,7 @@ impl Contender {
     /// the session.
     ///
     /// # Errors
-    /// The server refuses, or none responds.
+    /// The server rejects, or none responds.
     pub async fn enter(
         settings: &Settings,
         name: &[u8],
@@ -112,7 +112,7 @@ impl Contender {
     /// Waits until this contender is the first one. Returns its key as the server has it.
     ///
     /// # Errors
-    /// The server refuses, or the key does not exist any more.
+    /// The server rejects, or the key does not exist any more.
     pub async fn until_first(&mut self) -> Result<PbRangeResponse, Failure> {
         loop {
             let before = GetOptions::new()

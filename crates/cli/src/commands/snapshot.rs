@@ -21,7 +21,7 @@ use crate::terminal;
 /// Saves a snapshot. The file gets its name only when it is complete, checked and synced.
 ///
 /// # Errors
-/// There is not exactly one file and one endpoint, the server refuses, or the transfer fails.
+/// There is not exactly one file and one endpoint, the server rejects, or the transfer fails.
 pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<(), Failure> {
     let words = match command {
         None => return print_help(&["snapshot"], &[]),
@@ -65,9 +65,10 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| {
         Failure::new(Exit::Error, format!("could not write {}: {error}", path.display()))
     };
-    let folder = path.parent().filter(|folder| *folder != Path::new("")).unwrap_or(Path::new("."));
+    let directory =
+        path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
     // It has a random name, since another save to the same path may run. Only the owner may read it.
-    let mut file = NamedTempFile::with_suffix_in(".part", folder).map_err(failed)?;
+    let mut file = NamedTempFile::with_suffix_in(".part", directory).map_err(failed)?;
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
     let mut client = MaintenanceClient::new(connection.channel);
@@ -86,6 +87,6 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     }
     file.as_file().sync_all().map_err(failed)?;
     file.persist(path).map_err(|error| failed(error.error))?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed)?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
     Ok(version)
 }

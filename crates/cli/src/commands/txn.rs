@@ -43,7 +43,7 @@ const MAX_TEXT_FACTOR: u64 = 8;
 /// Reads the transaction from standard input, commits it, and prints the response.
 ///
 /// # Errors
-/// There are arguments, the script is malformed, or the server refuses.
+/// There are arguments, the script is malformed, or the server rejects.
 pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
     if !args.words.is_empty() {
         return Err(bad_arguments("txn command does not accept argument"));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_escapes_are_refused() {
+    fn unknown_escapes_are_rejected() {
         assert_eq!(split_words(r#"put "\q""#).unwrap_err().exit, Exit::InvalidInput);
     }
 }

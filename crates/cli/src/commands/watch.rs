@@ -33,13 +33,13 @@ pub async fn run(globals: &Globals, args: &WatchArgs) -> Result<(), Failure> {
     let range = Variables::read()?;
     if args.interactive {
         let settings = Settings::resolve(globals)?;
-        settings.output.refuse_table()?;
+        settings.output.reject_table()?;
         return LocalSet::new().run_until(run_interactive(&settings, &range)).await;
     }
     let ends_with_separator = std::env::args_os().next_back().is_some_and(|word| word == "--");
     let request = Request::new(args, &range, ends_with_separator)?;
     let settings = Settings::resolve(globals)?;
-    settings.output.refuse_table()?;
+    settings.output.reject_table()?;
     let watcher = request.watcher(&settings)?;
     // Only `--interactive` can request the progress, so nothing is sent on this channel.
     let (_progress, requests) = mpsc::channel(1);

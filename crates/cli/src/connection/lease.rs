@@ -66,7 +66,7 @@ impl KeepAlive {
     /// more, or may have expired because no server has answered.
     ///
     /// # Errors
-    /// The servers refuse the renewal, or none answers the first one within the command timeout.
+    /// The servers reject the renewal, or none answers the first one within the command timeout.
     pub async fn renew(&mut self) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
         sleep_until(self.due).await;
         match self.expires {

@@ -34,10 +34,10 @@ use crate::settings::Settings;
 use crate::terminal;
 
 /// The pause before a request is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
 /// The pause before a command that runs until it is stopped tries again.
-const LONG_RETRY_PAUSE: Duration = Duration::from_millis(200);
+const LONG_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The error of a server without users when a client logs in.
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
@@ -127,7 +127,7 @@ impl Connection {
         self.client.kv_client().max_decoding_message_size(self.limits.response)
     }
 
-    /// Refuses a request that is too long, before it is sent.
+    /// Rejects a request that is too long, before it is sent.
     ///
     /// # Errors
     /// It is too long.
@@ -313,7 +313,7 @@ impl Servers {
                 return Err(with_outcome_hint(failure, kind));
             }
             last = Some(format!("{}: {}", self.name(), failure.message()));
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_BACKOFF).await;
         }
     }
 
@@ -382,7 +382,7 @@ impl Servers {
             let reason = hint.unwrap_or(failure.message());
             terminal::print_note(format_args!("waiting for a server: {reason}"));
         }
-        sleep(LONG_RETRY_PAUSE).await;
+        sleep(LONG_RETRY_BACKOFF).await;
     }
 
     /// Opens a channel to the first server that responds. Returns its number.

@@ -161,7 +161,7 @@ impl Target {
         let (stream, protocol) = DetectingStream::new(stream);
         let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
         let closed = match self.tls {
-            Some(_) => "it closed the TLS connection; perhaps it refuses the client certificate",
+            Some(_) => "it closed the TLS connection; perhaps it rejects the client certificate",
             None => "it took the connection and closed it again",
         };
         match protocol.await.map_err(|_| closed)? {
@@ -298,7 +298,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for DetectingStream<S> {
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         match &polled {
             Poll::Ready(Ok(())) => self.inspect(&buffer.filled()[before..]),
-            // With TLS 1.3, this is how a client learns that its certificate is refused.
+            // With TLS 1.3, this is how a client learns that its certificate is rejected.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 if let Some(report) = self.report.take() {
                     let _ = report.send(Err(explain(error)));

@@ -49,7 +49,7 @@ impl Watcher {
     /// Nothing is lost if this future is dropped.
     ///
     /// # Errors
-    /// A server refuses the request, and another one would refuse it too.
+    /// A server rejects the request, and another one would reject it too.
     pub async fn next(&mut self) -> Result<PbWatchResponse, Failure> {
         loop {
             match self.receive().await {

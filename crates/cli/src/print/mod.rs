@@ -192,19 +192,19 @@ pub enum AuthContent {
 }
 
 impl Output {
-    /// Refuses the format `table`. A command that cannot print a table calls this first, so that it
+    /// Rejects the format `table`. A command that cannot print a table calls this first, so that it
     /// fails before it changes anything or waits.
     ///
     /// # Errors
     /// The format is `table`.
-    pub fn refuse_table(&self) -> Result<(), Failure> {
+    pub fn reject_table(&self) -> Result<(), Failure> {
         match self.format {
             Format::Table => Err(unsupported("table")),
             _ => Ok(()),
         }
     }
 
-    /// Refuses the formats that cannot print the result of a membership change or a leader
+    /// Rejects the formats that cannot print the result of a membership change or a leader
     /// transfer. A command calls this before it sends its request.
     ///
     /// # Errors

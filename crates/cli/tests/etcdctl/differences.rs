@@ -91,7 +91,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr.contains("{\"level\":\"fatal\""),
         is_expected: |_, kvctl| kvctl.code == Some(0) && kvctl.stderr.is_empty(),
-        why: "etcdctl refuses a flag whose environment variable is set; kvctl uses the flag",
+        why: "etcdctl rejects a flag whose environment variable is set; kvctl uses the flag",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stdout.starts_with("etcdctl version:"),

@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Node {
     /// The process, which tests may pause.
     pub process: Process,
-    /// The folder with its data, removed at the end.
-    _folder: TempDir,
+    /// The directory with its data, removed at the end.
+    _directory: TempDir,
 }
 
 impl Node {
@@ -41,13 +41,13 @@ impl Node {
 
     /// As [`Node::start`], with more flags.
     pub fn start_with(host: &str, flags: &[String]) -> Node {
-        let folder = TempDir::with_prefix("kvctl-test-").expect("a temporary folder");
+        let directory = TempDir::with_prefix("kvctl-test-").expect("a temporary directory");
         let program =
             env::var_os(OTHER_PROGRAM).map_or_else(|| etcd_tools().join("etcd"), PathBuf::from);
-        let mut process = Process::new(spec(&program, host, folder.path()));
+        let mut process = Process::new(spec(&program, host, directory.path()));
         process.spec_mut().args.extend(flags.iter().map(Into::into));
         process.start().expect("the node starts");
-        let mut node = Node { process, _folder: folder };
+        let mut node = Node { process, _directory: directory };
         let began = Instant::now();
         while !node.serves(host) {
             node.check();
@@ -64,7 +64,7 @@ impl Node {
 
     fn serves(&self, host: &str) -> bool {
         let endpoint = format!("{host}:{CLIENT_PORT}");
-        // A refused connection is detected quickly, but a client would wait for seconds.
+        // A rejected connection is detected quickly, but a client would wait for seconds.
         TcpStream::connect(&endpoint).is_ok()
             && Command::new(etcd_tools().join("etcdctl"))
                 .env_clear()
@@ -79,19 +79,19 @@ pub fn address() -> String {
     loopback().to_string()
 }
 
-/// The folder with `etcd` and `etcdctl` of the version to compare with, which are built at the
+/// The directory with `etcd` and `etcdctl` of the version to compare with, which are built at the
 /// first call.
 pub fn etcd_tools() -> &'static Path {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(build)
+    static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+    DIRECTORY.get_or_init(build)
 }
 
 /// A node with etcd's defaults except for its addresses. Its ids depend on the name and the peer
 /// URL.
-fn spec(program: &Path, host: &str, folder: &Path) -> Spec {
+fn spec(program: &Path, host: &str, directory: &Path) -> Spec {
     let client_url = format!("http://{host}:{CLIENT_PORT}");
     let peer_url = format!("http://{host}:{PEER_PORT}");
-    let data = folder.join("default").display().to_string();
+    let data = directory.join("default").display().to_string();
     let flags = [
         ("--name", "default"),
         ("--data-dir", &data),
@@ -106,23 +106,23 @@ fn spec(program: &Path, host: &str, folder: &Path) -> Spec {
         program: program.to_owned(),
         args: flags.into_iter().flat_map(|(flag, value)| [flag.into(), value.into()]).collect(),
         env: vec![],
-        log: folder.join("node.log"),
+        log: directory.join("node.log"),
     }
 }
 
-/// This crate's folder according to cargo at run time. The compiled-in path may belong to another
-/// checkout with the same target folder.
-fn crate_folder() -> PathBuf {
+/// This crate's directory according to cargo at run time. The compiled-in path may belong to another
+/// checkout with the same target directory.
+fn crate_dir() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }
 
 fn build() -> PathBuf {
-    let crate_folder = crate_folder();
-    let root = crate_folder.ancestors().nth(2).expect("crates/cli lies two folders deep");
-    // Next to the tests' own binary, in cargo's target folder.
+    let crate_dir = crate_dir();
+    let root = crate_dir.ancestors().nth(2).expect("crates/cli lies two directories deep");
+    // Next to the tests' own binary, in cargo's target directory.
     let target = Path::new(env!("CARGO_BIN_EXE_kvctl")).ancestors().nth(2);
-    let target = target.expect("target/release/kvctl lies two folders deep");
+    let target = target.expect("target/release/kvctl lies two directories deep");
     let output = Command::new(root.join("scripts/etcd"))
         .arg(target.join("etcd"))
         .output()
@@ -132,6 +132,6 @@ fn build() -> PathBuf {
         "etcd could not be built, and without it nothing is compared:\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let folder = String::from_utf8(output.stdout).expect("a path in UTF-8");
-    PathBuf::from(folder.trim_end())
+    let directory = String::from_utf8(output.stdout).expect("a path in UTF-8");
+    PathBuf::from(directory.trim_end())
 }

@@ -10,14 +10,14 @@ const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
 
 #[test]
 fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
-    let (folder, host) = (tempfile::tempdir().expect("a folder"), node::address());
+    let (directory, host) = (tempfile::tempdir().expect("a directory"), node::address());
     let section = OPERATIONS.split("## TLS").nth(1).expect("the section exists");
     let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
     let script = script.expect("it begins with a script").replace("127.0.0.1", &host);
-    let made = Command::new("sh").current_dir(&folder).args(["-ec", &script]).output();
+    let made = Command::new("sh").current_dir(&directory).args(["-ec", &script]).output();
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
 
-    let (at, plain) = (folder.path().display(), format!("{host}:{CLIENT_PORT}"));
+    let (at, plain) = (directory.path().display(), format!("{host}:{CLIENT_PORT}"));
     let (tls, other_host) = (format!("{host}:2479"), format!("{}:2479", node::address()));
     let flags = [
         format!("--listen-client-urls=http://{plain},https://{tls},https://{other_host}"),
@@ -44,7 +44,7 @@ fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
             let limit = if error.is_some() { "1s" } else { "60s" };
             let args = format!("put a b --command-timeout {limit} --endpoints {flags}");
             let mut command = Command::new(client);
-            command.env_clear().current_dir(&folder).args(args.split(' '));
+            command.env_clear().current_dir(&directory).args(args.split(' '));
             let output = command.output().expect("the client can be started");
             assert_eq!(output.status.success(), error.is_none(), "{command:?}: {output:?}");
             String::from_utf8_lossy(&output.stderr).into_owned()

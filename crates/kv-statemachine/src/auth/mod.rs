@@ -11,7 +11,7 @@
 //! everybody may do everything. Users with the role [`ROOT`] always may.
 //!
 //! Each change raises the *auth revision*. A caller has the auth revision at which its password was
-//! checked, and is refused if the password was set after that. So a login does not outlive its
+//! checked, and is rejected if the password was set after that. So a login does not outlive its
 //! password, and is not valid for a new user of the same name.
 //!
 //! Passwords and tokens are checked by the node, not here.
@@ -128,7 +128,7 @@ impl fmt::Display for AuthChange {
     }
 }
 
-/// Why a caller or an [`AuthChange`] is refused. The messages are exactly etcd's.
+/// Why a caller or an [`AuthChange`] is rejected. The messages are exactly etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum AuthError {
     /// The caller is anonymous, or a new user has no name.
@@ -312,22 +312,22 @@ impl AuthState {
             AuthChange::SetEnabled(enables) if enables == is_enabled => return Ok(()),
             AuthChange::SetEnabled(true) => {
                 let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
-                refuse_if(!root.roles.contains(ROOT), AuthError::NoRootRole)?;
+                reject_if(!root.roles.contains(ROOT), AuthError::NoRootRole)?;
                 (self.status.is_enabled, revision) = (true, self.status.revision);
             }
             AuthChange::SetEnabled(false) => {
                 (self.status.is_enabled, self.status.disabled_at) = (false, revision);
             }
             AuthChange::AddUser { user: name, password_hash } => {
-                refuse_if(name.is_empty(), AuthError::EmptyUser)?;
-                refuse_if(self.users.contains_key(&name), AuthError::UserExists)?;
+                reject_if(name.is_empty(), AuthError::EmptyUser)?;
+                reject_if(self.users.contains_key(&name), AuthError::UserExists)?;
                 let roles = BTreeSet::new();
                 let user = User { password_hash, password_set_at: revision, roles };
                 self.set_user(overlay, name, user);
             }
             AuthChange::DeleteUser { user: name } => {
-                refuse_if(is_enabled && name == ROOT, AuthError::InvalidChange)?;
-                refuse_if(!self.users.remove_mut(&name), AuthError::UserNotFound)?;
+                reject_if(is_enabled && name == ROOT, AuthError::InvalidChange)?;
+                reject_if(!self.users.remove_mut(&name), AuthError::UserNotFound)?;
                 overlay.delete(META, row_key(USER_PREFIX, &name));
             }
             AuthChange::ChangePassword { user: name, password_hash } => {
@@ -347,19 +347,19 @@ impl AuthState {
                 self.set_user(overlay, name, user);
             }
             AuthChange::RevokeRole { user: name, role } => {
-                refuse_if(is_enabled && name == ROOT && role == ROOT, AuthError::InvalidChange)?;
+                reject_if(is_enabled && name == ROOT && role == ROOT, AuthError::InvalidChange)?;
                 let mut user = self.user(&name)?.clone();
-                refuse_if(!user.roles.remove(&role), AuthError::RoleNotGranted)?;
+                reject_if(!user.roles.remove(&role), AuthError::RoleNotGranted)?;
                 self.set_user(overlay, name, user);
             }
             AuthChange::AddRole { role } => {
-                refuse_if(role.is_empty(), AuthError::EmptyRole)?;
-                refuse_if(self.roles.contains_key(&role), AuthError::RoleExists)?;
+                reject_if(role.is_empty(), AuthError::EmptyRole)?;
+                reject_if(self.roles.contains_key(&role), AuthError::RoleExists)?;
                 self.set_role(overlay, role, Vec::new());
             }
             AuthChange::DeleteRole { role } => {
-                refuse_if(is_enabled && role == ROOT, AuthError::InvalidChange)?;
-                refuse_if(!self.roles.remove_mut(&role), AuthError::RoleNotFound)?;
+                reject_if(is_enabled && role == ROOT, AuthError::InvalidChange)?;
+                reject_if(!self.roles.remove_mut(&role), AuthError::RoleNotFound)?;
                 overlay.delete(META, row_key(ROLE_PREFIX, &role));
                 let users = self.users.clone();
                 for (name, user) in users.iter().filter(|(_, user)| user.roles.contains(&role)) {
@@ -370,7 +370,7 @@ impl AuthState {
             }
             AuthChange::GrantPermission { role, permission } => {
                 let range = &permission.range;
-                refuse_if(range.key.is_empty() || range.is_empty(), AuthError::InvalidChange)?;
+                reject_if(range.key.is_empty() || range.is_empty(), AuthError::InvalidChange)?;
                 let mut permissions = self.role(&role)?.permissions().to_vec();
                 match permissions.iter_mut().find(|other| other.range == *range) {
                     Some(other) => other.access = permission.access,
@@ -420,6 +420,6 @@ fn row_key(prefix: &str, name: &str) -> Bytes {
     [prefix, name].concat().into()
 }
 
-pub(crate) fn refuse_if(is_refused: bool, error: AuthError) -> Result<(), AuthError> {
-    if is_refused { Err(error) } else { Ok(()) }
+pub(crate) fn reject_if(is_rejected: bool, error: AuthError) -> Result<(), AuthError> {
+    if is_rejected { Err(error) } else { Ok(()) }
 }

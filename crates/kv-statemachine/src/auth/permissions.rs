@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft_storage::{StateView, StorageError};
 
-use super::{AuthError, AuthState, Caller, ROOT, User, refuse_if};
+use super::{AuthError, AuthState, Caller, ROOT, User, reject_if};
 use crate::error::{Failed, KvError};
 use crate::lease;
 use crate::limits::MAX_LEASE_LOOKUPS;
@@ -155,7 +155,7 @@ impl AuthState {
         // Any change may have been the deletion of a user who does not exist now.
         let valid_from = user.map_or(self.status.revision, |user| user.password_set_at);
         let valid_from = valid_from.max(self.status.disabled_at);
-        refuse_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
+        reject_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
         Ok(user)
     }
 
@@ -188,7 +188,7 @@ impl AuthState {
                 }
                 Need::AllLeaseKeys => keys.include_all_leases(view)?,
             };
-            refuse_if(!is_met, AuthError::PermissionDenied)?;
+            reject_if(!is_met, AuthError::PermissionDenied)?;
         }
         Ok(())
     }

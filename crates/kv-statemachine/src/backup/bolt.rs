@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_branch_that_is_its_own_child_is_refused() {
+    fn a_branch_that_is_its_own_child_is_rejected() {
         let mut file = database(&rows(10, 0, 1000));
         let branch = file.chunks(PAGE_BYTES).position(|page| page[8] == BRANCH as u8).unwrap();
         file[branch * PAGE_BYTES + HEADER_BYTES + 8] = branch as u8;

@@ -58,7 +58,7 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
     }
     match command.operation {
         None => Err(unknown(entry, "its operation is")),
-        // No node of this version proposes a command that it would refuse, so a newer version did.
+        // No node of this version proposes a command that it would reject, so a newer version did.
         Some(operation) => read_operation(operation)
             .map(|operation| Ok((auth::read_caller(command.caller), operation)))
             .map_err(|_| unknown(entry, "a part of its operation is")),
@@ -67,8 +67,8 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
 
 /// The error for an entry that a newer version wrote.
 pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
-    StorageError::Refused {
-        folder: format!("log entry {}", entry.position()),
+    StorageError::Rejected {
+        directory: format!("log entry {}", entry.position()),
         why: format!(
             "{what} not known to this version, others may have applied it: upgrade this node"
         ),
@@ -329,12 +329,12 @@ mod tests {
     /// A newer version wrote the entry, and replicas of that version apply it.
     #[test]
     fn unknown_parts_of_known_operations_stop_the_node() {
-        let refused = |payload: Vec<u8>| {
+        let rejected = |payload: Vec<u8>| {
             let error = decode(&entry(FORMAT, payload.into())).unwrap_err().to_string();
             assert!(error.contains("of its operation is not known"), "{error}");
             assert!(error.contains("upgrade this node"), "{error}");
         };
-        refused([&b"\x12\x06"[..], NEWER_PUT].concat());
+        rejected([&b"\x12\x06"[..], NEWER_PUT].concat());
         let compare = |target, result| etcd::TxnRequest {
             compare: vec![etcd::Compare { target, result, ..Default::default() }],
             ..Default::default()
@@ -345,7 +345,7 @@ mod tests {
         let range = etcd::TxnRequest { success, ..Default::default() };
         for txn in [compare(5, 0), compare(0, 4), range] {
             let operation = Some(wire::command::Operation::Txn(txn));
-            refused(wire::Command { operation, caller: None }.encode_to_vec());
+            rejected(wire::Command { operation, caller: None }.encode_to_vec());
         }
     }
 

@@ -154,7 +154,7 @@ fn logged_compare(compare: wire::Compare) -> Result<Compare, KvError> {
 
 /// Decodes a client's comparison. `None` if it always holds.
 ///
-/// As in etcd, unknown enum values are not refused. With an unknown target, the key counts as equal
+/// As in etcd, unknown enum values are not rejected. With an unknown target, the key counts as equal
 /// to the operand. With an unknown result, the comparison always holds, except for the value of a
 /// key that does not exist.
 fn client_compare(compare: wire::Compare) -> Option<Compare> {

@@ -216,7 +216,7 @@ impl Model {
     ///
     /// # Errors
     ///
-    /// Why it is refused. It changed nothing then.
+    /// Why it is rejected. It changed nothing then.
     pub fn apply_as(
         &mut self,
         caller: &Caller,
@@ -231,7 +231,7 @@ impl Model {
     ///
     /// # Errors
     ///
-    /// Why it is refused. It changed nothing then.
+    /// Why it is rejected. It changed nothing then.
     pub fn apply(&mut self, operation: &Operation, at: Position) -> Result<Response, KvError> {
         self.check_alarms(operation)?;
         let response = match operation {

@@ -37,7 +37,7 @@ impl Users {
     ///
     /// # Errors
     ///
-    /// Why it is refused.
+    /// Why it is rejected.
     pub fn check_read(&self, caller: &Caller, range: &KeyRange) -> Result<(), AuthError> {
         match self.restricted(caller)? {
             Some(user) if !self.may(user, Access::Read, range) => Err(AuthError::PermissionDenied),
@@ -78,7 +78,7 @@ impl Users {
         keys.all(|key| own.iter().any(|own| is_inside(own, &key)))
     }
 
-    fn refusal(&self, change: &AuthChange) -> Option<AuthError> {
+    fn rejection(&self, change: &AuthChange) -> Option<AuthError> {
         use AuthChange as C;
         let is_user = |name: &str| self.users.contains_key(name);
         let is_needed = |name: &str| self.is_enabled && name == ROOT;
@@ -128,7 +128,7 @@ impl Users {
     }
 
     pub(super) fn change(&mut self, change: &AuthChange) -> Result<(), AuthError> {
-        self.refusal(change).map_or(Ok(()), Err)?;
+        self.rejection(change).map_or(Ok(()), Err)?;
         let next = self.revision() + 1;
         match change.clone() {
             AuthChange::SetEnabled(false) if self.is_enabled => {

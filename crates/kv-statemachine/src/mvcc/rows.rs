@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_rows_are_refused() {
+    fn damaged_rows_are_rejected() {
         let error = Version::decode("latest", &Bytes::from_static(&[2, 0x80])).unwrap_err();
         assert!(error.to_string().contains("latest"), "{error}");
         let row = Bytes::from_static(&[9]);
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_or_too_large_varints_are_refused() {
+    fn incomplete_or_too_large_varints_are_rejected() {
         for bytes in [&[][..], &[0x80], &[0xff; 9], &[0xff; 10], &[0xff; 11]] {
             assert_eq!(take_varint(&mut &*bytes), None, "{bytes:?}");
         }

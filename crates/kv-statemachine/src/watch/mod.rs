@@ -49,7 +49,7 @@ use crate::response::KeyValue;
 use crate::view::KvView;
 
 pub use hub::{WatchCounts, WatchHub};
-pub use stream::{HistoryPiece, HistoryReader, WatchStream};
+pub use stream::{HistoryBatch, HistoryReader, WatchStream};
 
 use queue::Queue;
 

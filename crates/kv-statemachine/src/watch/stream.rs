@@ -275,13 +275,13 @@ impl HistoryReader {
         Ok(())
     }
 
-    /// Reads the next changes. The watchers get them by [`HistoryPiece::give`]. Until then, other
+    /// Reads the next changes. The watchers get them by [`HistoryBatch::give`]. Until then, other
     /// threads may commit changes, give them to the up-to-date watchers, and end watchers.
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
-    pub fn read(self) -> Result<HistoryPiece, StorageError> {
+    pub fn read(self) -> Result<HistoryBatch, StorageError> {
         let view = self.reader.view();
         let mut behind = self.end_compacted(&view);
         behind.sort_by_key(|watcher| watcher.next());
@@ -290,7 +290,7 @@ impl HistoryReader {
             Some(first) => Some(self.read_from(first, &view, &mut behind)?),
             None => None,
         };
-        Ok(HistoryPiece { reader: self, behind, piece })
+        Ok(HistoryBatch { reader: self, behind, piece })
     }
 
     /// Reads changes for the watchers that are behind. If there are too many events for them in a
@@ -365,7 +365,7 @@ impl HistoryReader {
 }
 
 /// Changes that a [`HistoryReader`] has read.
-pub struct HistoryPiece {
+pub struct HistoryBatch {
     reader: HistoryReader,
     /// The watchers that were behind then.
     behind: Vec<Arc<Watcher>>,
@@ -373,7 +373,7 @@ pub struct HistoryPiece {
     piece: Option<Piece>,
 }
 
-impl HistoryPiece {
+impl HistoryBatch {
     /// Gives the changes to the watchers. If there are no later ones, the watchers are up to date.
     pub fn give(self) {
         if let Some(piece) = self.piece {

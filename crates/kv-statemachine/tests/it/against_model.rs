@@ -73,11 +73,11 @@ fn run_sequence(seed: u64, steps: u64) {
         }
         for _ in 0..2 {
             let request = random::range(&mut rng, model.revision());
-            let found = view.range(&request).map_err(refused);
+            let found = view.range(&request).map_err(rejected);
             assert_eq!(found, model.read(&request), "{at}: {request:?} after {operation:?}");
         }
         let revision = rng.below(model.revision() as u64 + 2) as i64;
-        let hash = view.hash_kv(revision, &|| false).map_err(refused);
+        let hash = view.hash_kv(revision, &|| false).map_err(rejected);
         assert_eq!(hash, hash_kv(&model, revision), "{at}: hash of {revision}");
     }
 }
@@ -120,15 +120,15 @@ fn users_are_permitted_what_the_model_permits() {
             assert_eq!(view.auth().status().revision, model.users().revision(), "{at}");
             let expected = model.users().check_read(&user, &range).map_err(KvError::from);
             let found = view.authorize(&user, &[Need::Keys(Access::Read, range.clone())]);
-            assert_eq!(found.map_err(refused), expected, "{at}: {range}");
+            assert_eq!(found.map_err(rejected), expected, "{at}: {range}");
         }
     }
 }
 
-fn refused(error: ReadError) -> KvError {
+fn rejected(error: ReadError) -> KvError {
     match error {
         ReadError::Request(error) => error,
-        other => panic!("not a refusal: {other}"),
+        other => panic!("not a rejection: {other}"),
     }
 }
 

@@ -28,7 +28,7 @@ fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
 }
 
 #[test]
-fn empty_keys_are_refused() {
+fn empty_keys_are_rejected() {
     let empty = KeyRange::from_key("");
     let range = RangeRequest::of(empty.clone());
     assert_eq!(check_range(&range), Err(KvError::EmptyKey));
@@ -68,11 +68,11 @@ fn an_ignored_value_or_lease_must_exist() {
         let outcome = node.run(Operation::Txn(txn)).outcome;
         assert_eq!(outcome, Err(KvError::KeyNotFound));
     }
-    assert_eq!(node.view().revision(), 1, "a refused transaction changes nothing");
+    assert_eq!(node.view().revision(), 1, "a rejected transaction changes nothing");
 }
 
 #[test]
-fn unknown_leases_are_refused() {
+fn unknown_leases_are_rejected() {
     let mut node = Node::new();
     let request = PutRequest { lease: 5, ..PutRequest::of("k", "v") };
     let outcome = node.run(Operation::Put(request.clone())).outcome;
@@ -111,8 +111,8 @@ fn nesting_is_bounded() {
 }
 
 #[test]
-fn keys_written_twice_are_refused() {
-    let refused = [
+fn keys_written_twice_are_rejected() {
+    let rejected = [
         vec![put("k"), put("k")],
         vec![put("k"), delete(KeyRange::single("k"))],
         vec![delete(KeyRange::between("a", "z")), put("k")],
@@ -123,9 +123,9 @@ fn keys_written_twice_are_refused() {
         vec![nested(vec![delete(KeyRange::prefix("k"))], vec![]), put("k1")],
         vec![nested(vec![delete(KeyRange::single("k"))], vec![]), nested(vec![put("k")], vec![])],
     ];
-    for ops in refused {
+    for ops in rejected {
         assert_eq!(check_txn(&then(ops.clone()), 128), Err(KvError::DuplicateKey), "{ops:?}");
-        // If the request is not checked before the proposal, every replica refuses it with the same
+        // If the request is not checked before the proposal, every replica rejects it with the same
         // error.
         let outcome = Node::new().run(Operation::Txn(then(ops))).outcome;
         assert_eq!(outcome, Err(KvError::DuplicateKey));
@@ -148,7 +148,7 @@ fn keys_written_twice_are_refused() {
 }
 
 #[test]
-fn unknown_enum_numbers_are_refused() {
+fn unknown_enum_numbers_are_rejected() {
     assert_eq!(SortOrder::from_number(3), None);
     assert_eq!(SortTarget::from_number(5), None);
     assert_eq!(SortTarget::from_number(-1), None);
@@ -203,14 +203,14 @@ fn entries_of_a_newer_version_stop_the_node() {
 }
 
 #[test]
-fn a_state_in_another_format_is_refused() {
+fn a_state_in_another_format_is_rejected() {
     // This version writes format 3, or 4 if there are users.
     for format in [2u32, 5] {
         let node = Node::new();
         let other = Bytes::copy_from_slice(&format.to_be_bytes());
         let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"format"), other);
         node.store.commit(vec![row]).unwrap();
-        let error = node.restart().err().expect("it is refused").to_string();
+        let error = node.restart().err().expect("it is rejected").to_string();
         assert!(error.contains(&format!("format {format}")), "{error}");
         assert!(error.contains("run the version that wrote it"), "{error}");
     }

@@ -189,7 +189,7 @@ fn a_lease_that_cannot_end_because_data_are_damaged_is_renewed() {
 
 /// The keeper may have seen a newer state than a renewal that waited for it.
 #[test]
-fn an_older_state_is_refused() {
+fn an_older_state_is_rejected() {
     let mut leader = Leader::new();
     leader.write(grant(1, 5));
     let old = leader.node.view();
@@ -311,13 +311,13 @@ fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
     let max_keys = MAX_LEASE_BYTES as usize / (MIB + 1000);
     node.run_all((0..max_keys).map(|n| Operation::Put(put(n, MIB))));
     assert_eq!(node.view().key_count(), max_keys as u64);
-    let refused = Err(KvError::LeaseTooLarge);
-    assert_eq!(node.run(Operation::Put(put(max_keys, 2 * MIB))).outcome, refused);
+    let rejected = Err(KvError::LeaseTooLarge);
+    assert_eq!(node.run(Operation::Put(put(max_keys, 2 * MIB))).outcome, rejected);
     let two = [max_keys, max_keys + 1].map(|n| RequestOp::Put(put(n, MIB))).to_vec();
     let txn = TxnRequest { success: two, ..TxnRequest::default() };
-    assert_eq!(node.run(Operation::Txn(txn)).outcome, refused, "its puts count together");
+    assert_eq!(node.run(Operation::Txn(txn)).outcome, rejected, "its puts count together");
     let keep = PutRequest { ignore_lease: true, lease: 0, ..put(0, 3 * MIB) };
-    assert_eq!(node.run(Operation::Put(keep)).outcome, refused);
+    assert_eq!(node.run(Operation::Put(keep)).outcome, rejected);
     assert!(node.run(Operation::Put(put(0, MIB))).outcome.is_ok(), "it only replaces");
     assert!(node.run(Operation::Put(put(1, 1))).outcome.is_ok(), "it makes room");
     let revision = node.view().revision() + 1;

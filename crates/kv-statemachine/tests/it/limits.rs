@@ -1,8 +1,8 @@
-//! Small commands that would do too much are refused in every form, and change nothing. What is
+//! Small commands that would do too much are rejected in every form, and change nothing. What is
 //! allowed needs little memory.
 
 use allocation_counter::measure;
-use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ANSWER_BYTES, MAX_TOUCHED_BYTES};
+use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
     Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, TxnRequest, WriteCost,
@@ -55,7 +55,7 @@ fn exists(range: KeyRange) -> Compare {
 }
 
 #[test]
-fn commands_that_touch_too_much_are_refused() {
+fn commands_that_touch_too_much_are_rejected() {
     let mut node = filled();
     let all = || KeyRange::prefix("k");
     let each = |step: &dyn Fn(String) -> RequestOp| nested((0..TOO_MANY).map(key).map(step));
@@ -113,11 +113,11 @@ fn commands_that_touch_too_much_are_refused() {
         assert_eq!(
             measured.to_string(),
             expected.to_string(),
-            "{form}: refused before the proposal"
+            "{form}: rejected before the proposal"
         );
-        let mut refusal = None;
-        let memory = measure(|| refusal = node.run(operation).outcome.err());
-        assert_eq!(refusal, Some(expected), "{form}");
+        let mut rejection = None;
+        let memory = measure(|| rejection = node.run(operation).outcome.err());
+        assert_eq!(rejection, Some(expected), "{form}");
         assert!(memory.bytes_max < 8 * MIB as u64, "{form}: {} bytes", memory.bytes_max);
         assert_eq!(node.view().state_hash().expect("the disk works"), before, "{form}");
     }
@@ -180,11 +180,11 @@ fn ranges_are_read_only_where_a_client_waits() {
 }
 
 /// A write is applied even if its response is too large. If that is known before the proposal, it
-/// is refused.
+/// is rejected.
 #[test]
 fn a_response_that_is_too_large_has_only_the_revision() {
     let mut node = Node::new();
-    let keys = MAX_ANSWER_BYTES as usize / MIB / 4;
+    let keys = MAX_RESPONSE_BYTES as usize / MIB / 4;
     node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
     let check = |node: &Node, operation: &Operation| {
         let measured = node.view().measure(operation);
@@ -206,7 +206,7 @@ fn a_response_that_is_too_large_has_only_the_revision() {
 #[test]
 fn filtered_ranges_count_all_keys_that_they_read() {
     let mut node = Node::new();
-    let keys = MAX_ANSWER_BYTES as usize / MIB + 1;
+    let keys = MAX_RESPONSE_BYTES as usize / MIB + 1;
     node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
     let all = || RangeRequest::of(KeyRange::prefix("k"));
     let latest = node.view().revision();
@@ -217,8 +217,8 @@ fn filtered_ranges_count_all_keys_that_they_read() {
     ] {
         let success = vec![RequestOp::Put(PutRequest::of("a", "b")), RequestOp::Range(range)];
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        let refused = node.view().measure(&Operation::Txn(txn)).expect_err(form);
-        assert_eq!(refused.to_string(), KvError::TooLarge.to_string(), "{form}");
+        let rejected = node.view().measure(&Operation::Txn(txn)).expect_err(form);
+        assert_eq!(rejected.to_string(), KvError::TooLarge.to_string(), "{form}");
     }
 }
 
@@ -226,7 +226,7 @@ fn filtered_ranges_count_all_keys_that_they_read() {
 #[test]
 fn previous_values_count_for_the_response_limit() {
     let mut node = Node::new();
-    let keys = MAX_ANSWER_BYTES as usize / MIB + 1;
+    let keys = MAX_RESPONSE_BYTES as usize / MIB + 1;
     let put = |n: usize| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; MIB]) };
     node.run_all((0..keys).map(|n| Operation::Put(put(n))));
     let puts = nested((0..keys).map(|n| RequestOp::Put(PutRequest { value: "".into(), ..put(n) })));

@@ -7,7 +7,7 @@
 //! - `--cors`: the origins whose pages may read the answers.
 //!
 //! gRPC calls are not checked. No web page can send them over HTTP/2, and those that pages send
-//! over HTTP/1 are refused ([`go_grpc::check_head`]).
+//! over HTTP/1 are rejected ([`go_grpc::check_head`]).
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub struct Access {
     pub origins: Vec<String>,
 }
 
-/// Refuses a request to a wrong host. Tells browsers which pages may read the answer.
+/// Rejects a request to a wrong host. Tells browsers which pages may read the answer.
 pub async fn check(
     State(access): State<Arc<Access>>,
     request: Request<Body>,

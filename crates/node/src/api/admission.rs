@@ -4,11 +4,11 @@
 //!   head ─▶ is it valid gRPC? ─▶ below the limits? ─▶ may the caller? ─▶ body, counted ─▶ service
 //!                │                      │                   │                  │
 //!                ▼                      ▼                   ▼                  ▼
-//!        refused as in Go       too many requests       see `auth`     too many, too slow
+//!        rejected as in Go       too many requests       see `auth`     too many, too slow
 //! ```
 //!
-//! A call above the limits is refused as soon as its head has arrived. Its message is not read,
-//! so a refusal is fast and costs the node little. An admitted call has a [`RequestPermit`] for
+//! A call above the limits is rejected as soon as its head has arrived. Its message is not read,
+//! so a rejection is fast and costs the node little. An admitted call has a [`RequestPermit`] for
 //! all its bytes until the answer is sent, the client is gone, or the call has timed out.
 
 use std::convert::Infallible;
@@ -64,7 +64,7 @@ impl<S> Admission<S> {
         Admission { inner, authenticator, message_bytes, bytes, limits: None }
     }
 
-    /// Also refuses calls above the limits.
+    /// Also rejects calls above the limits.
     pub fn with_limits(self, open: Arc<OpenRequests>, limits: RequestLimits) -> Admission<S> {
         Admission { limits: Some((open, limits)), ..self }
     }
@@ -100,10 +100,10 @@ where
     fn call(&mut self, request: Request<HttpBody>) -> Self::Future {
         let timeout = match go_grpc::check_head(&request) {
             Ok(timeout) => timeout,
-            Err(refusal) => return refuse(refusal.status, refusal.http),
+            Err(rejection) => return reject(rejection.status, rejection.http),
         };
         let Ok(permit) = self.admit(&request) else {
-            return refuse(status::too_many_requests(), StatusCode::OK);
+            return reject(status::too_many_requests(), StatusCode::OK);
         };
         let (uri, message_bytes) = (request.uri().clone(), self.message_bytes);
         let (received, bytes) = (Arc::clone(&self.bytes), Arc::clone(&self.bytes));
@@ -126,7 +126,7 @@ where
                 }
             };
             go_grpc::reword_status(response.headers_mut(), uri.path(), message_bytes);
-            let unread = response.extensions_mut().remove::<Arc<UnreadAnswer>>();
+            let unread = response.extensions_mut().remove::<Arc<UnreadResponse>>();
             let anonymous = response.extensions_mut().remove();
             Ok(response.map(|inner| ResponseBody {
                 inner,
@@ -156,7 +156,7 @@ where
             response.extensions_mut().insert(anonymous);
             Ok(response)
         }
-        Err(refusal) => Ok(refusal.into_http()),
+        Err(rejection) => Ok(rejection.into_http()),
     }
 }
 
@@ -168,8 +168,8 @@ async fn passed(deadline: &mut Option<Pin<Box<Sleep>>>) {
     }
 }
 
-fn refuse(refusal: Status, http: StatusCode) -> Responding {
-    let mut response = refusal.into_http().map(|()| ResponseBody::empty());
+fn reject(rejection: Status, http: StatusCode) -> Responding {
+    let mut response = rejection.into_http().map(|()| ResponseBody::empty());
     *response.status_mut() = http;
     Box::pin(std::future::ready(Ok(response)))
 }
@@ -275,7 +275,7 @@ pub struct ResponseBody {
     bytes: Option<Arc<ClientBytes>>,
     deadline: Option<Pin<Box<Sleep>>>,
     _permit: Option<Arc<RequestPermit>>,
-    _unread: Option<Arc<UnreadAnswer>>,
+    _unread: Option<Arc<UnreadResponse>>,
     _anonymous: Option<Arc<AnonymousCall>>,
 }
 
@@ -334,9 +334,9 @@ pub struct RequestLimits {
     pub small_bytes: u64,
     /// How long a request may take to arrive completely.
     pub send_timeout: Duration,
-    /// If a connection has this many bytes of unread answers, its requests are refused.
+    /// If a connection has this many bytes of unread answers, its requests are rejected.
     pub unread_bytes: u64,
-    /// If all connections together have this many bytes of unread answers, requests are refused on
+    /// If all connections together have this many bytes of unread answers, requests are rejected on
     /// each connection that has unread answers.
     pub all_unread_bytes: u64,
 }
@@ -347,7 +347,7 @@ pub struct OpenRequests {
     requests: AtomicU64,
     bytes: AtomicU64,
     unread: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 /// The node is at its limits; the client may retry later.
@@ -370,9 +370,9 @@ impl OpenRequests {
         self.unread.load(Ordering::Relaxed)
     }
 
-    /// The number of requests that were refused.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// The number of requests that were rejected.
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     /// Checks whether a connection with this many unread bytes may get another answer.
@@ -382,11 +382,11 @@ impl OpenRequests {
     /// If it must not get one.
     pub fn admit_answer(&self, unread: u64, limits: &RequestLimits) -> Result<(), Overloaded> {
         let is_total_reached = unread > 0 && self.unread_bytes() >= limits.all_unread_bytes;
-        self.refuse_if(unread >= limits.unread_bytes || is_total_reached)
+        self.reject_if(unread >= limits.unread_bytes || is_total_reached)
     }
 
     /// As [`OpenRequests::admit_answer`], for an answer that may be large. At the total limit it is
-    /// refused even if the connection itself has no unread answer.
+    /// rejected even if the connection itself has no unread answer.
     ///
     /// # Errors
     ///
@@ -397,16 +397,16 @@ impl OpenRequests {
         limits: &RequestLimits,
     ) -> Result<(), Overloaded> {
         let is_total_reached = self.unread_bytes() >= limits.all_unread_bytes;
-        self.refuse_if(unread >= limits.unread_bytes || is_total_reached)
+        self.reject_if(unread >= limits.unread_bytes || is_total_reached)
     }
 
-    fn refuse_if(&self, is_over_limit: bool) -> Result<(), Overloaded> {
-        if is_over_limit { Err(self.refuse()) } else { Ok(()) }
+    fn reject_if(&self, is_over_limit: bool) -> Result<(), Overloaded> {
+        if is_over_limit { Err(self.reject()) } else { Ok(()) }
     }
 
-    /// Counts a refusal.
-    fn refuse(&self) -> Overloaded {
-        self.refused.fetch_add(1, Ordering::Relaxed);
+    /// Counts a rejection.
+    fn reject(&self) -> Overloaded {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
         Overloaded
     }
 }
@@ -430,10 +430,10 @@ impl RequestPermit {
         limits: RequestLimits,
     ) -> Result<Arc<RequestPermit>, Overloaded> {
         let before = open.requests.fetch_add(1, Ordering::Relaxed);
-        // If the request is refused, the drop of the permit reduces the count again.
+        // If the request is rejected, the drop of the permit reduces the count again.
         let permit = RequestPermit { open: Arc::clone(open), limits, bytes: AtomicU64::new(0) };
         if before >= limits.requests {
-            return Err(open.refuse());
+            return Err(open.reject());
         }
         Ok(Arc::new(permit))
     }
@@ -449,7 +449,7 @@ impl RequestPermit {
         let of_others = before.saturating_sub(own);
         let is_small = own + bytes <= self.limits.small_bytes;
         if !is_small && of_others > 0 && before.saturating_add(bytes) > self.limits.bytes {
-            return Err(self.open.refuse());
+            return Err(self.open.reject());
         }
         Ok(())
     }
@@ -511,22 +511,22 @@ impl Default for RenewalStreams {
 
 /// Counts an answer as unread until it is dropped: when the client has read it, or is gone.
 #[derive(Debug)]
-pub struct UnreadAnswer {
+pub struct UnreadResponse {
     open: Arc<OpenRequests>,
     unread: Arc<UnreadBytes>,
     bytes: u64,
 }
 
-impl UnreadAnswer {
+impl UnreadResponse {
     /// Counts an answer of this size.
-    pub fn new(open: &Arc<OpenRequests>, unread: &Arc<UnreadBytes>, bytes: u64) -> UnreadAnswer {
+    pub fn new(open: &Arc<OpenRequests>, unread: &Arc<UnreadBytes>, bytes: u64) -> UnreadResponse {
         open.unread.fetch_add(bytes, Ordering::Relaxed);
         unread.0.fetch_add(bytes, Ordering::Relaxed);
-        UnreadAnswer { open: Arc::clone(open), unread: Arc::clone(unread), bytes }
+        UnreadResponse { open: Arc::clone(open), unread: Arc::clone(unread), bytes }
     }
 }
 
-impl Drop for UnreadAnswer {
+impl Drop for UnreadResponse {
     fn drop(&mut self) {
         self.open.unread.fetch_sub(self.bytes, Ordering::Relaxed);
         self.unread.0.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -549,32 +549,32 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_do_not_read_are_refused() {
+    fn clients_that_do_not_read_are_rejected() {
         let (open, limits) = (Arc::new(OpenRequests::default()), limits(9, 9));
         let connection = Arc::new(UnreadBytes::default());
-        let nine = UnreadAnswer::new(&open, &connection, 9);
+        let nine = UnreadResponse::new(&open, &connection, 9);
         assert_eq!(open.admit_answer(connection.get(), &limits), Ok(()));
-        let one = UnreadAnswer::new(&open, &connection, 1);
+        let one = UnreadResponse::new(&open, &connection, 1);
         assert_eq!(open.admit_answer(connection.get(), &limits), Err(Overloaded));
         let other = Arc::new(UnreadBytes::default());
-        let five = UnreadAnswer::new(&open, &other, 5);
+        let five = UnreadResponse::new(&open, &other, 5);
         assert_eq!(open.admit_answer(other.get(), &limits), Err(Overloaded), "the total is 15");
         assert_eq!(open.admit_answer(0, &limits), Ok(()), "this connection has read all");
         assert_eq!(open.admit_large_answer(0, &limits), Err(Overloaded));
         drop(one);
         assert_eq!(open.admit_large_answer(other.get(), &limits), Ok(()));
-        assert_eq!((open.unread_bytes(), open.refused()), (14, 3));
+        assert_eq!((open.unread_bytes(), open.rejected()), (14, 3));
         drop((nine, five));
         assert_eq!((open.unread_bytes(), connection.get(), other.get()), (0, 0, 0));
     }
 
     #[test]
-    fn too_many_requests_are_refused() {
+    fn too_many_requests_are_rejected() {
         let open = Arc::new(OpenRequests::default());
         let first = RequestPermit::acquire(&open, limits(2, 100)).expect("none is open");
         let second = RequestPermit::acquire(&open, limits(2, 100)).expect("one is open");
         assert_eq!(RequestPermit::acquire(&open, limits(2, 100)).err(), Some(Overloaded));
-        assert_eq!((open.count(), open.refused()), (2, 1));
+        assert_eq!((open.count(), open.rejected()), (2, 1));
         drop(first);
         let third = RequestPermit::acquire(&open, limits(2, 100)).expect("one is open again");
         drop((second, third));
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_bytes_are_refused() {
+    fn too_many_bytes_are_rejected() {
         let open = Arc::new(OpenRequests::default());
         let first = RequestPermit::acquire(&open, limits(9, 100)).expect("it is admitted");
         first.add_bytes(90).expect("it is below the limit");
@@ -596,7 +596,7 @@ mod tests {
         assert_eq!(third.add_bytes(5), Ok(()), "it is small");
         assert_eq!(third.add_bytes(1), Err(Overloaded), "it is no longer small");
         drop((first, third));
-        assert_eq!((open.count(), open.bytes(), open.refused()), (0, 0, 2));
+        assert_eq!((open.count(), open.bytes(), open.rejected()), (0, 0, 2));
     }
 
     #[test]

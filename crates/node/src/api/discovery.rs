@@ -1,12 +1,12 @@
-//! The client of etcd's v3 discovery. The founders of a cluster find each other through another
+//! The client of etcd's v3 discovery. The initial members of a cluster find each other through another
 //! cluster of etcd or Balsa, the discovery service.
 //!
 //! ```text
 //!   /_etcd/registry/TOKEN/_config/size   3             put by the operator
-//!   /_etcd/registry/TOKEN/members/ID     NAME=URL,…    put by each founder
+//!   /_etcd/registry/TOKEN/members/ID     NAME=URL,…    put by each initial member
 //! ```
 //!
-//! The founders are the first members by the revision that created their keys. So all of them get
+//! The initial members are the first members by the revision that created their keys. So all of them get
 //! the same list, also if too many register at the same time.
 
 use std::time::Duration;
@@ -50,10 +50,10 @@ pub struct DiscoveryService {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
     /// The key with this name is missing.
-    #[error("discovery: size key not found: put the number of founders at {0}")]
+    #[error("discovery: size key not found: put the number of initial members at {0}")]
     SizeNotFound(String),
     /// The key with this name has no positive number.
-    #[error("discovery: size key is bad: put the number of founders at {0}")]
+    #[error("discovery: size key is bad: put the number of initial members at {0}")]
     BadSize(String),
     /// This number of other members has registered before.
     #[error(
@@ -62,13 +62,13 @@ pub enum DiscoveryError {
          start it without the flags for discovery"
     )]
     Full(usize),
-    /// The only founder was registered before this start.
+    /// The only initial member was registered before this start.
     #[error(
-        "discovery: this member has founded a cluster with this token before, but its data folder \
+        "discovery: this member has founded a cluster with this token before, but its data directory \
          is empty. It would found a second one with the same id. To join the first, add the member \
          again (kvctl member add). For a new cluster, use a new token"
     )]
-    FoundedBefore,
+    BootstrappedBefore,
     /// Two registrations have the name of one member.
     #[error(
         "discovery: the member {name} is registered with other peer URLs, at {key}. Give each \
@@ -82,14 +82,14 @@ pub enum DiscoveryError {
         key: String,
     },
     /// The service does not accept the user.
-    #[error("discovery: the login is refused: {0}")]
+    #[error("discovery: the login is rejected: {0}")]
     Login(String),
 }
 
 impl DiscoveryService {
-    /// Registers a member, and waits for all founders. Returns the peer URLs of each of the others,
+    /// Registers a member, and waits for all initial members. Returns the peer URLs of each of the others,
     /// as they registered them. While the service cannot be used, this is logged and tried again,
-    /// without a limit. A member that has other founders may register again, as after a restart.
+    /// without a limit. A member that has other initial members may register again, as after a restart.
     ///
     /// # Errors
     ///
@@ -143,10 +143,10 @@ impl DiscoveryService {
         loop {
             let registered = session.range(&members, &members_end).await?;
             check_name(&registered, name, &own_key)?;
-            let (has_own, others) = founders(registered, size, &own_key)?;
-            // With more founders, the others refuse a member that has lost its data folder.
+            let (has_own, others) = initial_members(registered, size, &own_key)?;
+            // With more initial members, the others reject a member that has lost its data directory.
             if has_own && size == 1 && !*has_sent_own {
-                return Err(DiscoveryError::FoundedBefore.into());
+                return Err(DiscoveryError::BootstrappedBefore.into());
             }
             if !has_own {
                 *has_sent_own = true;
@@ -242,15 +242,15 @@ impl Session {
     }
 }
 
-/// The number of founders, from what was found at `key`.
+/// The number of initial members, from what was found at `key`.
 fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> {
     let Some(found) = found.first() else { return Err(DiscoveryError::SizeNotFound(key)) };
     let size = String::from_utf8_lossy(&found.value).parse().ok();
     size.filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(key))
 }
 
-/// Refuses a name that was registered earlier with other URLs. A member whose URL was corrected
-/// would otherwise be two founders, of which one never runs.
+/// Rejects a name that was registered earlier with other URLs. A member whose URL was corrected
+/// would otherwise be two initial members, of which one never runs.
 fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
     let prefix = format!("{name}=");
     let namesakes = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
@@ -265,7 +265,7 @@ fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), 
 
 /// Whether this member is among the first `size` that have registered, and the URLs of the others
 /// among them. As in etcd, a value that is not of the form `name=url` does not count.
-fn founders(
+fn initial_members(
     mut registered: Vec<KeyValue>,
     size: usize,
     own_key: &str,
@@ -307,23 +307,23 @@ mod tests {
     #[test]
     fn a_name_is_registered_once() {
         let registered = [entry("typo", "n1=http://a:2390", 5)];
-        let refused = DiscoveryError::DuplicateName { name: "n1".into(), key: "typo".into() };
-        assert_eq!(check_name(&registered, "n1", "corrected"), Err(refused));
+        let rejected = DiscoveryError::DuplicateName { name: "n1".into(), key: "typo".into() };
+        assert_eq!(check_name(&registered, "n1", "corrected"), Err(rejected));
         assert_eq!(check_name(&registered, "n1", "typo"), Ok(()), "it may register again");
         assert_eq!(check_name(&registered, "n", "other"), Ok(()));
     }
 
     #[test]
-    fn the_members_that_registered_first_are_the_founders() {
+    fn the_members_that_registered_first_are_the_initial_members() {
         let registered = || {
             let members = [("a", "a=1", 9), ("b", "b=2,b=3", 5), ("c", "c=4", 7), ("d", "junk", 1)];
             members.map(|(key, value, revision)| entry(key, value, revision)).to_vec()
         };
         let b = vec!["2".to_owned(), "3".to_owned()];
-        assert_eq!(founders(registered(), 2, "c"), Ok((true, vec![b])));
-        assert_eq!(founders(registered(), 2, "a"), Err(DiscoveryError::Full(2)));
-        assert_eq!(founders(registered(), 3, "e"), Err(DiscoveryError::Full(3)));
-        let (has_own, others) = founders(registered(), 4, "e").expect("one place is free");
+        assert_eq!(initial_members(registered(), 2, "c"), Ok((true, vec![b])));
+        assert_eq!(initial_members(registered(), 2, "a"), Err(DiscoveryError::Full(2)));
+        assert_eq!(initial_members(registered(), 3, "e"), Err(DiscoveryError::Full(3)));
+        let (has_own, others) = initial_members(registered(), 4, "e").expect("one place is free");
         assert_eq!((has_own, others.len()), (false, 3));
     }
 }

@@ -8,9 +8,9 @@ use tonic::{Code, Status};
 
 const GRPC: &str = "application/grpc";
 
-/// Why a head is refused.
+/// Why a head is rejected.
 #[derive(Debug)]
-pub struct HeadRefusal {
+pub struct HeadRejection {
     /// The gRPC status.
     pub status: Status,
     /// The HTTP status.
@@ -29,40 +29,40 @@ pub fn is_call<B>(request: &Request<B>) -> bool {
 /// # Errors
 ///
 /// The first fault.
-pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRefusal> {
+pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejection> {
     let headers = request.headers();
-    let refuse =
-        |http, code, text: String| Err(HeadRefusal { status: Status::new(code, text), http });
+    let reject =
+        |http, code, text: String| Err(HeadRejection { status: Status::new(code, text), http });
     let kind = headers.get(header::CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or(""));
     if !is_grpc(kind) {
         let text = format!("invalid gRPC request content-type {kind:?}");
-        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
+        return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
     if request.version() != Version::HTTP_2 && headers.contains_key(header::ORIGIN) {
         // Only a browser sends an origin, for a web page. Any page could call the services in this
         // way, because hosts and origins are not checked at the paths of gRPC services; see
         // `access`.
         let text = "gRPC requires HTTP/2".to_owned();
-        return refuse(StatusCode::HTTP_VERSION_NOT_SUPPORTED, Code::Internal, text);
+        return reject(StatusCode::HTTP_VERSION_NOT_SUPPORTED, Code::Internal, text);
     }
     let limit = match timeout(headers).and_then(|limit| check_metadata(headers).map(|()| limit)) {
         Ok(limit) => limit,
-        Err(text) => return refuse(StatusCode::BAD_REQUEST, Code::Internal, text),
+        Err(text) => return reject(StatusCode::BAD_REQUEST, Code::Internal, text),
     };
     if request.method() != Method::POST {
         let method = request.method().as_str();
         let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
-        return refuse(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
+        return reject(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
     }
     if let Some(encoding) = headers.get("grpc-encoding").filter(|encoding| *encoding != "identity")
     {
         let encoding = encoding.to_str().unwrap_or("");
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
-        return refuse(StatusCode::OK, Code::Unimplemented, text);
+        return reject(StatusCode::OK, Code::Unimplemented, text);
     }
     // The query counts as part of the method's name, and no method has one.
     if let Some(path) = request.uri().path_and_query().filter(|path| path.query().is_some()) {
-        return Err(HeadRefusal { status: unknown_method(path.as_str()), http: StatusCode::OK });
+        return Err(HeadRejection { status: unknown_method(path.as_str()), http: StatusCode::OK });
     }
     Ok(limit)
 }
@@ -205,12 +205,12 @@ fn broken_message(message: &str) -> Option<Status> {
 mod tests {
     use super::*;
 
-    fn refused(name: &'static str, value: &'static str) -> (StatusCode, Code, String) {
+    fn rejected(name: &'static str, value: &'static str) -> (StatusCode, Code, String) {
         let request = Request::post("/a/b").header(header::CONTENT_TYPE, "application/grpc");
         let mut request = request.body(()).expect("the request is valid");
         request.headers_mut().insert(name, value.parse().expect("a header's value"));
-        let refusal = check_head(&request).expect_err("it is refused");
-        (refusal.http, refusal.status.code(), refusal.status.message().to_owned())
+        let rejection = check_head(&request).expect_err("it is rejected");
+        (rejection.http, rejection.status.code(), rejection.status.message().to_owned())
     }
 
     #[test]
@@ -225,12 +225,12 @@ mod tests {
 
     #[test]
     fn the_first_fault_is_reported() {
-        let (http, code, _) = refused("content-type", "application/grpcx");
+        let (http, code, _) = rejected("content-type", "application/grpcx");
         assert_eq!((http, code), (StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument));
-        let (http, code, text) = refused("grpc-timeout", "soon");
+        let (http, code, text) = rejected("grpc-timeout", "soon");
         assert_eq!((http, code), (StatusCode::BAD_REQUEST, Code::Internal));
         assert!(text.starts_with("malformed grpc-timeout: "), "{text}");
-        let (http, code, _) = refused("grpc-encoding", "gzip");
+        let (http, code, _) = rejected("grpc-encoding", "gzip");
         assert_eq!((http, code), (StatusCode::OK, Code::Unimplemented));
     }
 

@@ -26,7 +26,7 @@
 //! | `pages` | health checks, version and metrics over HTTP |
 //! | `metrics` | the metrics, in the format of Prometheus |
 //! | `otlp` | traces and metrics for an OpenTelemetry collector |
-//! | `discovery` | a client of this API in another cluster, through which founders meet |
+//! | `discovery` | a client of this API in another cluster, through which initial members meet |
 //!
 //! Methods of etcd that are not implemented yet are answered with `Unimplemented`.
 
@@ -102,7 +102,7 @@ pub struct Server {
 /// Why a server does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The operating system refused threads.
+    /// The operating system rejected threads.
     #[error("threads for clients cannot be started: {0}; raise the limit of threads")]
     Threads(io::Error),
     /// A socket cannot be used.

@@ -33,7 +33,7 @@ pub struct Options {
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// The maximum number of open calls of the services `KV` and `Lease`, on all connections.
-    /// Further ones are refused immediately. The streams that renew leases do not count, since they
+    /// Further ones are rejected immediately. The streams that renew leases do not count, since they
     /// stay open.
     pub open_requests: u64,
     /// The maximum size of the requests of these calls together, in bytes. Requests up to
@@ -42,10 +42,10 @@ pub struct Options {
     /// How long a request to these services may take to arrive completely.
     pub sending_timeout: Duration,
     /// If a connection has this many bytes of unread answers, its calls of these services are
-    /// refused.
+    /// rejected.
     pub unread_bytes: u64,
     /// If all connections together have this many bytes of unread answers, calls of these services
-    /// are refused on each connection that has unread answers.
+    /// are rejected on each connection that has unread answers.
     pub all_unread_bytes: u64,
     /// The maximum number of client connections, on all sockets except those for metrics. Further
     /// ones wait to be accepted. `None` computes it from the number of files that the process may
@@ -93,7 +93,7 @@ impl Options {
     /// slightly too large gets its own error.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
-    /// A request up to this size, in bytes, is not refused because of [`Options::open_bytes`].
+    /// A request up to this size, in bytes, is not rejected because of [`Options::open_bytes`].
     pub const SMALL_BYTES: u64 = 4096;
 
     /// The maximum number of client connections.

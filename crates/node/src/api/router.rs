@@ -227,12 +227,12 @@ impl Fallback {
     fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
         let content = request.headers().get(header::CONTENT_TYPE);
         if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
-            return self.refusal(request.uri().path()).into_http();
+            return self.rejection(request.uri().path()).into_http();
         }
         pages::not_found()
     }
 
-    fn refusal(&self, path: &str) -> Status {
+    fn rejection(&self, path: &str) -> Status {
         let name = path.strip_prefix('/').unwrap_or(path);
         if self.metrics.methods().get(path).is_some() {
             return status::not_served(name);

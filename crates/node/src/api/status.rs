@@ -4,7 +4,7 @@
 use kv_statemachine::KvError;
 use tonic::{Code, Status};
 
-use crate::{AuthError, ChangeRefusal, Error};
+use crate::{AuthError, ChangeRejection, Error};
 
 /// The status for an error.
 pub fn of_error(error: &Error) -> Status {
@@ -77,12 +77,12 @@ fn code(error: &Error) -> Code {
         Error::Request(error) => kv_code(*error),
         Error::TooLarge => Code::InvalidArgument,
         // gRPC uses this code for answers above the size limit of a client.
-        Error::AnswerTooLarge { .. } => Code::ResourceExhausted,
+        Error::ResponseTooLarge { .. } => Code::ResourceExhausted,
         // etcd has no code for them.
         Error::TooManyRequests | Error::TransferTimedOut | Error::LockLost | Error::NotElected => {
             Code::Unknown
         }
-        Error::Members(refusal) => change_code(*refusal),
+        Error::Members(rejection) => change_code(*rejection),
         Error::NotLeader
         | Error::BadTransferee
         | Error::NoSpaceToReclaim
@@ -96,18 +96,18 @@ fn code(error: &Error) -> Code {
     }
 }
 
-fn change_code(refusal: ChangeRefusal) -> Code {
-    match refusal {
-        ChangeRefusal::BadUrls => Code::InvalidArgument,
-        ChangeRefusal::MemberNotFound => Code::NotFound,
-        ChangeRefusal::PeerUrlExists
-        | ChangeRefusal::MemberExists
-        | ChangeRefusal::NotLearner
-        | ChangeRefusal::LearnerNotReady
-        | ChangeRefusal::TooManyLearners => Code::FailedPrecondition,
-        ChangeRefusal::Unhealthy => Code::Unavailable,
+fn change_code(rejection: ChangeRejection) -> Code {
+    match rejection {
+        ChangeRejection::BadUrls => Code::InvalidArgument,
+        ChangeRejection::MemberNotFound => Code::NotFound,
+        ChangeRejection::PeerUrlExists
+        | ChangeRejection::MemberExists
+        | ChangeRejection::NotLearner
+        | ChangeRejection::LearnerNotReady
+        | ChangeRejection::TooManyLearners => Code::FailedPrecondition,
+        ChangeRejection::Unhealthy => Code::Unavailable,
         // etcd has no code for them.
-        ChangeRefusal::NotEnoughStarted | ChangeRefusal::LastVoter => Code::Unknown,
+        ChangeRejection::NotEnoughStarted | ChangeRejection::LastVoter => Code::Unknown,
     }
 }
 
@@ -206,47 +206,47 @@ mod tests {
                 "request timed out, leader transfer took too long",
             ),
             (
-                Error::Members(ChangeRefusal::BadUrls),
+                Error::Members(ChangeRejection::BadUrls),
                 Code::InvalidArgument,
                 "given member URLs are invalid",
             ),
             (
-                Error::Members(ChangeRefusal::PeerUrlExists),
+                Error::Members(ChangeRejection::PeerUrlExists),
                 Code::FailedPrecondition,
                 "Peer URLs already exists",
             ),
             (
-                Error::Members(ChangeRefusal::MemberExists),
+                Error::Members(ChangeRejection::MemberExists),
                 Code::FailedPrecondition,
                 "member ID already exist",
             ),
-            (Error::Members(ChangeRefusal::MemberNotFound), Code::NotFound, "member not found"),
+            (Error::Members(ChangeRejection::MemberNotFound), Code::NotFound, "member not found"),
             (
-                Error::Members(ChangeRefusal::NotLearner),
+                Error::Members(ChangeRejection::NotLearner),
                 Code::FailedPrecondition,
                 "can only promote a learner member",
             ),
             (
-                Error::Members(ChangeRefusal::LearnerNotReady),
+                Error::Members(ChangeRejection::LearnerNotReady),
                 Code::FailedPrecondition,
                 "can only promote a learner member which is in sync with leader",
             ),
             (
-                Error::Members(ChangeRefusal::TooManyLearners),
+                Error::Members(ChangeRejection::TooManyLearners),
                 Code::FailedPrecondition,
                 "too many learner members in cluster",
             ),
             (
-                Error::Members(ChangeRefusal::NotEnoughStarted),
+                Error::Members(ChangeRejection::NotEnoughStarted),
                 Code::Unknown,
                 "re-configuration failed due to not enough started members",
             ),
             (
-                Error::Members(ChangeRefusal::LastVoter),
+                Error::Members(ChangeRejection::LastVoter),
                 Code::Unknown,
                 "the only member with a vote cannot be removed",
             ),
-            (Error::Members(ChangeRefusal::Unhealthy), Code::Unavailable, "unhealthy cluster"),
+            (Error::Members(ChangeRejection::Unhealthy), Code::Unavailable, "unhealthy cluster"),
         ];
         for (error, code, message) in expected {
             let status = of_error(&error);

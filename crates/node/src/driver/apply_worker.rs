@@ -98,7 +98,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         let result = self.work(inbox, out);
         self.failed = result.is_err();
         result.map_err(|error| match error {
-            StorageError::Refused { .. } => Fatal::Outdated(error),
+            StorageError::Rejected { .. } => Fatal::Outdated(error),
             _ => Fatal::State(error),
         })
     }
@@ -132,7 +132,7 @@ impl<S: StateMachine> ApplyWorker<S> {
                     self.waiters.add(waiter, Awaited::Read(index));
                 }
                 ApplyItem::Entries(_)
-                | ApplyItem::ForwardRefused { .. }
+                | ApplyItem::ForwardRejected { .. }
                 | ApplyItem::Expired(_)
                 | ApplyItem::TakeSnapshot
                 | ApplyItem::SnapshotWritten(_)
@@ -173,10 +173,10 @@ impl<S: StateMachine> ApplyWorker<S> {
                     self.waiters.add(waiter, Awaited::Read(index));
                     self.serve_reads(out);
                 }
-                ApplyItem::ForwardRefused { ticket, reason } => {
+                ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(&mut batch, out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
-                        answer(waiter, not_done(NotDone::Refused(reason)), out);
+                        answer(waiter, not_done(NotDone::Rejected(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {

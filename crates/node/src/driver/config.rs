@@ -11,8 +11,8 @@ pub struct DriverConfig {
     /// The settings of the protocol, with the node's id and its incarnation, which identifies this
     /// run of the process.
     pub raft: Config,
-    /// The random id of this node's data folder, which is recorded in the membership
-    /// (docs/rules.md, rule 13); `None` if the node has no folder.
+    /// The random id of this node's data directory, which is recorded in the membership
+    /// (docs/rules.md, rule 13); `None` if the node has no directory.
     pub storage_id: Option<u64>,
     /// Removes all other members at the start, without their votes: for a cluster that has
     /// lost its majority permanently. The other members must have been stopped before.

@@ -54,7 +54,7 @@ pub enum OpenError {
     /// A node that was removed, or has not joined yet, cannot be the start of a new cluster.
     #[error(
         "no new cluster can be made of member {0:x}: it is no member by its own log, for it was \
-         removed or has not caught up since it was added; take another member's folder"
+         removed or has not caught up since it was added; take another member's directory"
     )]
     NotAMember(NodeId),
 }

@@ -13,11 +13,11 @@
 //! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
 //!   not, their clients got the error that the outcome is unknown.
 //! - **The ids of the cluster and of the member stay.** The ids of the other members are never
-//!   used again: a node that comes back with an old folder is refused as removed.
+//!   used again: a node that comes back with an old directory is rejected as removed.
 //! - **After a crash** the log has the entry or not. Without it, the node is still a member
 //!   of the old cluster, and the start can be repeated.
 
-use raft_core::{Ballot, Entry, EntryKind, Membership, NodeId, Saved};
+use raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
 use raft_storage::{LogStore, LogWrite};
 
 use super::error::OpenError;
@@ -33,9 +33,9 @@ pub(super) fn force_new_cluster(
     if next == *saved.log.membership() {
         return Ok(());
     }
-    let ballot = Ballot { term: saved.ballot.term.next(), vote: Some(own) };
+    let hard_state = HardState { term: saved.hard_state.term.next(), vote: Some(own) };
     let entry = Entry {
-        term: ballot.term,
+        term: hard_state.term,
         index: saved.log.last().index.next(),
         kind: EntryKind::MEMBERSHIP,
         format: Membership::FORMAT,
@@ -43,8 +43,8 @@ pub(super) fn force_new_cluster(
         request: None,
     };
     saved.log.append(&entry).expect("it follows on the last entry, in a later term");
-    saved.ballot = ballot;
-    log.write(&[LogWrite::Ballot(ballot), LogWrite::Append(vec![entry])])?;
+    saved.hard_state = hard_state;
+    log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(vec![entry])])?;
     Ok(())
 }
 

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use raft_core::{
-    Ballot, Entry, Event, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq,
+    Entry, Event, HardState, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq,
 };
 use raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
 
@@ -143,10 +143,10 @@ impl LogWorker {
                     install = Some((seq, from, id, meta));
                     break;
                 }
-                WriteOp::Ballot(ballot) if has_planted_bug!(self, KeepsVoteInMemory) => {
-                    group.push(LogWrite::Ballot(Ballot { vote: None, ..ballot }));
+                WriteOp::HardState(hard_state) if has_planted_bug!(self, KeepsVoteInMemory) => {
+                    group.push(LogWrite::HardState(HardState { vote: None, ..hard_state }));
                 }
-                WriteOp::Ballot(ballot) => group.push(LogWrite::Ballot(ballot)),
+                WriteOp::HardState(hard_state) => group.push(LogWrite::HardState(hard_state)),
                 WriteOp::Append(entries) => {
                     self.unflushed_bytes += entries.iter().map(Entry::size).sum::<u64>();
                     group.push(LogWrite::Append(entries));
@@ -204,17 +204,18 @@ impl LogWorker {
 
     fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
         self.is_end_unrecorded = true;
-        if has_planted_bug!(self, LogBeforeBallot) {
-            return self.write_ballots_last(group);
+        if has_planted_bug!(self, LogBeforeHardState) {
+            return self.write_hard_states_last(group);
         }
         self.store.write(group).map_err(|error| self.fail(error))
     }
 
-    /// Writes the ballots (term and vote) after the other writes. Used by a planted bug only.
-    fn write_ballots_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
-        let is_ballot = |write: &LogWrite| matches!(write, LogWrite::Ballot(_));
-        let (ballots, others): (Vec<_>, Vec<_>) = group.iter().cloned().partition(is_ballot);
-        for part in [others, ballots].iter().filter(|part| !part.is_empty()) {
+    /// Writes the hard states (term and vote) after the other writes. Used by a planted bug only.
+    fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+        let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
+        let (hard_states, others): (Vec<_>, Vec<_>) =
+            group.iter().cloned().partition(is_hard_state);
+        for part in [others, hard_states].iter().filter(|part| !part.is_empty()) {
             self.store.write(part).map_err(|error| self.fail(error))?;
         }
         Ok(())

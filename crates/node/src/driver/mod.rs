@@ -252,7 +252,7 @@ impl<S: StateMachine> Driver<S> {
     pub fn is_replacement_waiting(&self, last: Index) -> bool {
         self.inboxes.log.writes.iter().any(|write| match &write.op {
             WriteOp::Append(entries) => entries.first().is_some_and(|first| first.index <= last),
-            WriteOp::Ballot(_) | WriteOp::Install { .. } | WriteOp::Purge(_) => false,
+            WriteOp::HardState(_) | WriteOp::Install { .. } | WriteOp::Purge(_) => false,
         })
     }
 
@@ -361,8 +361,8 @@ impl<S: StateMachine> Workers<S> {
             force_new_cluster(stores.log.as_mut(), &mut saved, config.raft.id)?;
         }
         let raft = Raft::restore(config.raft.clone(), saved, now)?;
-        let Status { base, last, ballot, .. } = raft.status();
-        let found = Found { finished_install, cut_off_bytes, base, last, term: ballot.term };
+        let Status { base, last, hard_state, .. } = raft.status();
+        let found = Found { finished_install, cut_off_bytes, base, last, term: hard_state.term };
         let Stores { log, machine, snapshots } = stores;
         let reader = log.reader();
         let unflushed = config.limits.unflushed_bytes;

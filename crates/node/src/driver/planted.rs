@@ -24,10 +24,10 @@ pub(super) use has_planted_bug;
 #[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
-    /// Ballots (term and vote) are written after the entries that came with them. A crash in
+    /// Hard states (term and vote) are written after the entries that came with them. A crash in
     /// between leaves entries of a term that the node does not know (openraft, `io_ordering.md`).
-    LogBeforeBallot,
-    /// A ballot is written without its vote. After a restart, the node may vote again in the same
+    LogBeforeHardState,
+    /// A hard state is written without its vote. After a restart, the node may vote again in the same
     /// term.
     KeepsVoteInMemory,
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
@@ -38,12 +38,12 @@ pub enum Bug {
 #[cfg(feature = "planted-bugs")]
 impl Bug {
     /// All of them, in the order of the table in `docs/known-failures.md`.
-    pub const ALL: &[Bug] = &[Bug::LogBeforeBallot, Bug::KeepsVoteInMemory, Bug::ResetsLogFirst];
+    pub const ALL: &[Bug] = &[Bug::LogBeforeHardState, Bug::KeepsVoteInMemory, Bug::ResetsLogFirst];
 
     /// Its name on a command line.
     pub fn name(self) -> &'static str {
         match self {
-            Bug::LogBeforeBallot => "log-before-ballot",
+            Bug::LogBeforeHardState => "log-before-hard-state",
             Bug::KeepsVoteInMemory => "keeps-vote-in-memory",
             Bug::ResetsLogFirst => "resets-log-first",
         }
@@ -52,7 +52,7 @@ impl Bug {
     /// Its row in the table in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
-            Bug::LogBeforeBallot => 20,
+            Bug::LogBeforeHardState => 20,
             Bug::KeepsVoteInMemory => 31,
             Bug::ResetsLogFirst => 42,
         }

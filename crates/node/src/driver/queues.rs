@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use raft_core::{
-    Entry, Event, Ignored, Index, Membership, NodeId, Position, Refusal, RoleName, Round,
+    Entry, Event, Ignored, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
     SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
 };
 use raft_net::{
@@ -119,12 +119,12 @@ pub enum ApplyItem {
         /// The client.
         waiter: Waiter,
     },
-    /// The leader refused a forwarded write.
-    ForwardRefused {
+    /// The leader rejected a forwarded write.
+    ForwardRejected {
         /// The write.
         ticket: Ticket,
         /// Why.
-        reason: Refusal,
+        reason: Rejection,
     },
     /// A client's deadline has passed.
     Expired(Ticket),
@@ -432,11 +432,11 @@ pub enum Notice {
     /// This leader began a round of heartbeats: to confirm reads, or to inform a removed peer of
     /// its removal. In a cluster of one member there are no rounds.
     RoundBegun(Round),
-    /// A peer and this node refused each other.
-    PeerRefused {
+    /// A peer and this node rejected each other.
+    PeerRejected {
         /// The peer.
         peer: NodeId,
-        /// Whether it was the peer that refused.
+        /// Whether it was the peer that rejected.
         by_peer: bool,
         /// Why.
         error: HandshakeError,
@@ -454,7 +454,7 @@ pub enum Notice {
     SnapshotInstalled(SnapshotMeta),
     /// The leader offers a snapshot. This node gets no entries until one is installed.
     SnapshotOffered {
-        /// Whether the disk has enough space for it. If not, the snapshot is refused, and offered
+        /// Whether the disk has enough space for it. If not, the snapshot is rejected, and offered
         /// again later.
         fits: bool,
     },

@@ -26,10 +26,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{
     Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
-    NodeId, Proposal, Raft, Refusal, Reply, RequestId, RoleName, Round, Status, Step, StopReason,
+    NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step, StopReason,
     Term, Ticket, Time,
 };
-use raft_net::{ForwardOutcome, ForwardRefusal, Frame, FrameBody, HandshakeError, TransportEvent};
+use raft_net::{
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
+};
 
 use super::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use super::request::{
@@ -65,9 +67,9 @@ pub struct RaftWorker {
 
 impl RaftWorker {
     /// A worker for a core that was just restored. `storage_id` is that of this
-    /// node's data folder, if it has one.
+    /// node's data directory, if it has one.
     pub fn new(raft: Raft, config: &raft_core::Config, storage_id: Option<u64>) -> RaftWorker {
-        let Status { role, leader, ballot, membership, applied, .. } = raft.status();
+        let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
         let core_wakeup = raft.next_wakeup();
         let mut storage_ids = StorageIds::default();
         if let Some(id) = storage_id {
@@ -80,13 +82,13 @@ impl RaftWorker {
             election_timeout: config.election_timeout,
             role,
             leader,
-            term: ballot.term,
+            term: hard_state.term,
             membership,
             applied,
             requests: PendingRequests::default(),
             forwards: ReceivedForwards::default(),
             storage_ids,
-            newest_round: (ballot.term, Round::default()),
+            newest_round: (hard_state.term, Round::default()),
             is_stopping: false,
             core_wakeup,
         }
@@ -129,7 +131,7 @@ impl RaftWorker {
         while let Some(event) = inbox.peers.pop_front() {
             self.on_transport(now, event, &mut forwarded, out);
         }
-        let proposals = self.refuse_other_terms(now, forwarded, out);
+        let proposals = self.reject_other_terms(now, forwarded, out);
         self.handle_requests(now, inbox, proposals, out);
         self.expire(now, out);
         self.record_storage_ids(now, out);
@@ -205,13 +207,13 @@ impl RaftWorker {
                 out.fetch.push(FetchItem::PeerLost(peer));
                 self.step(now, Event::PeerGone { peer, incarnation }, out);
             }
-            TransportEvent::Refused { peer, by_peer, error } => {
+            TransportEvent::Rejected { peer, by_peer, error } => {
                 // The peer has committed this node's removal, so it is final.
                 if by_peer && matches!(error, HandshakeError::Removed { .. }) {
                     self.is_stopping = true;
                     out.outgoing.stop = Some(StopReason::Removed);
                 }
-                out.outgoing.notices.push(Notice::PeerRefused { peer, by_peer, error });
+                out.outgoing.notices.push(Notice::PeerRejected { peer, by_peer, error });
             }
             TransportEvent::RoundTrip { peer, took } => {
                 out.outgoing.notices.push(Notice::RoundTrip { peer, took });
@@ -219,9 +221,9 @@ impl RaftWorker {
         }
     }
 
-    /// Refuses the forwarded writes of other terms than the current one, and returns the rest. To be
+    /// Rejects the forwarded writes of other terms than the current one, and returns the rest. To be
     /// called after all messages of a run, since they can change the term.
-    fn refuse_other_terms<R>(
+    fn reject_other_terms<R>(
         &mut self,
         now: Time,
         forwarded: Vec<(Term, Proposal)>,
@@ -232,14 +234,14 @@ impl RaftWorker {
             if term == self.term {
                 proposals.push(proposal);
             } else {
-                let reply = Reply::Refused { reason: Refusal::NotLeader, leader: self.leader };
+                let reply = Reply::Rejected { reason: Rejection::NotLeader, leader: self.leader };
                 self.on_answer(now, proposal.ticket, reply, out);
             }
         }
         proposals
     }
 
-    /// Handles the leader's refusal of a forwarded write. An acceptance needs no handling: the
+    /// Handles the leader's rejection of a forwarded write. An acceptance needs no handling: the
     /// client is answered when the entry is applied.
     fn on_forward_reply<R>(
         &mut self,
@@ -252,10 +254,10 @@ impl RaftWorker {
             ignore(from, Ignored::Stale, out);
             return;
         }
-        if let ForwardOutcome::Refused { reason, .. } = outcome {
+        if let ForwardOutcome::Rejected { reason, .. } = outcome {
             let ticket = Ticket(request.counter);
-            let reason = refusal_of(reason);
-            out.apply.push(ApplyItem::ForwardRefused { ticket, reason });
+            let reason = rejection_of(reason);
+            out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
         }
     }
 
@@ -271,7 +273,7 @@ impl RaftWorker {
         while let Some(Request { call, deadline, body }) = inbox.requests.pop_front() {
             let ticket = self.requests.next_ticket();
             let client = Waiter { ticket, call };
-            let refusal = match &body {
+            let rejection = match &body {
                 _ if self.is_stopping => Some(NotDone::Stopping),
                 _ if deadline <= now => Some(NotDone::TimedOut),
                 RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
@@ -279,7 +281,7 @@ impl RaftWorker {
                 }
                 _ => None,
             };
-            if let Some(why) = refusal {
+            if let Some(why) = rejection {
                 out.outgoing.answers.push(client.answer(Err(RequestError::NotDone(why))));
                 continue;
             }
@@ -458,7 +460,7 @@ impl RaftWorker {
             }
             Some(PendingRequest::StorageIds) => {
                 let pause = match reply {
-                    Reply::Refused { .. } => self.election_timeout,
+                    Reply::Rejected { .. } => self.election_timeout,
                     _ => Duration::ZERO,
                 };
                 self.storage_ids.answered(now.after(pause));
@@ -479,11 +481,13 @@ impl RaftWorker {
             }
             Reply::ReadAt(_) => Ok(Done::Readable(self.applied)),
             Reply::Transferred(to) => Ok(Done::Transferred(to)),
-            Reply::Refused { reason, leader } => Err(match reason {
+            Reply::Rejected { reason, leader } => Err(match reason {
                 // The other node may still win the election that the transfer started.
-                Refusal::TransferTimedOut => RequestError::Unknown(Unknown::TimedOut),
-                Refusal::NotLeader if leader.is_none() => RequestError::NotDone(NotDone::NoLeader),
-                reason => RequestError::NotDone(NotDone::Refused(reason)),
+                Rejection::TransferTimedOut => RequestError::Unknown(Unknown::TimedOut),
+                Rejection::NotLeader if leader.is_none() => {
+                    RequestError::NotDone(NotDone::NoLeader)
+                }
+                reason => RequestError::NotDone(NotDone::Rejected(reason)),
             }),
         };
         self.requests.remove_deadline(client.ticket);
@@ -495,23 +499,23 @@ fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
     out.outgoing.notices.push(Notice::Ignored { from: Some(from), reason });
 }
 
-/// Informs a peer that its forwarded write was refused. An accepted write needs no answer, since
+/// Informs a peer that its forwarded write was rejected. An accepted write needs no answer, since
 /// the peer applies the entry itself.
 fn answer_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
-    let Reply::Refused { reason, leader } = *reply else { return };
-    let reason = ForwardRefusal::of_proposal(reason)
-        .expect("each refusal of a proposal can be sent to a peer");
-    let outcome = ForwardOutcome::Refused { reason, leader };
+    let Reply::Rejected { reason, leader } = *reply else { return };
+    let reason = ForwardRejection::of_proposal(reason)
+        .expect("each rejection of a proposal can be sent to a peer");
+    let outcome = ForwardOutcome::Rejected { reason, leader };
     out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardReply { request, outcome })));
 }
 
-/// The reason for the client, when the leader refused a forwarded write.
-fn refusal_of(refusal: ForwardRefusal) -> Refusal {
-    match refusal {
-        ForwardRefusal::NotLeader => Refusal::NotLeader,
-        ForwardRefusal::LeadershipLost => Refusal::LeadershipLost,
-        ForwardRefusal::Transferring => Refusal::Transferring,
-        ForwardRefusal::Overloaded => Refusal::Overloaded,
+/// The reason for the client, when the leader rejected a forwarded write.
+fn rejection_of(rejection: ForwardRejection) -> Rejection {
+    match rejection {
+        ForwardRejection::NotLeader => Rejection::NotLeader,
+        ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
+        ForwardRejection::Transferring => Rejection::Transferring,
+        ForwardRejection::Overloaded => Rejection::Overloaded,
     }
 }
 
@@ -625,11 +629,11 @@ impl ReceivedForwards {
     }
 }
 
-/// The ids of the members' data folders, which the leader records in the membership.
+/// The ids of the members' data directories, which the leader records in the membership.
 ///
 /// A member whose disk was wiped has lost its votes and entries, and must not come back under its
-/// old node id (docs/rules.md, rule 13). So the leader records the id of each member's folder when
-/// it first learns it. From then on the handshake refuses this member if it has another folder.
+/// old node id (docs/rules.md, rule 13). So the leader records the id of each member's directory when
+/// it first learns it. From then on the handshake rejects this member if it has another directory.
 #[derive(Debug, Default)]
 struct StorageIds {
     known: BTreeMap<NodeId, u64>,
@@ -637,14 +641,14 @@ struct StorageIds {
     unrecorded: Vec<Step>,
     /// A change was proposed and has no answer yet.
     is_proposed: bool,
-    /// No change is proposed before this time. Set after a refusal.
+    /// No change is proposed before this time. Set after a rejection.
     retry_at: Time,
 }
 
 impl StorageIds {
-    /// Adds the folder's id of a member, which may be this node. If a member already has another id
-    /// here, its folder was wiped before the first id was recorded. Then the first id is kept. Once
-    /// it is recorded, the member is refused.
+    /// Adds the directory's id of a member, which may be this node. If a member already has another id
+    /// here, its directory was wiped before the first id was recorded. Then the first id is kept. Once
+    /// it is recorded, the member is rejected.
     fn learn(&mut self, node: NodeId, id: u64, membership: &Membership) {
         self.known.entry(node).or_insert(id);
         self.update_unrecorded(membership);
@@ -674,7 +678,7 @@ impl StorageIds {
         Some(Change::Steps { steps: self.unrecorded.clone(), leave: Leave::Auto })
     }
 
-    /// Handles the core's answer to the change, accepted or refused.
+    /// Handles the core's answer to the change, accepted or rejected.
     fn answered(&mut self, retry_at: Time) {
         self.is_proposed = false;
         self.retry_at = retry_at;

@@ -7,11 +7,11 @@
 //! |---|---|---|
 //! | state older than the newest snapshot | a crash interrupted an installation; or the state is kept in memory, or was kept in memory in the last run | the state is replaced by the snapshot |
 //! | state just replaced, and ahead of the log | a crash came before the log was reset | the log is reset |
-//! | state ahead of the log otherwise | synced entries are lost | refused |
-//! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | refused |
-//! | gap between the newest snapshot and the log | a snapshot is lost | refused |
+//! | state ahead of the log otherwise | synced entries are lost | rejected |
+//! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
+//! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
 //!
-//! Refused means that the member must be removed and added anew, since it may have
+//! Rejected means that the member must be removed and added anew, since it may have
 //! acknowledged entries that it no longer has.
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use super::queues::PurgeBound;
 
 /// The opened stores of a node.
 pub struct Stores<S> {
-    /// Log and ballot.
+    /// Log and hard state.
     pub log: Box<dyn LogStore>,
     /// The state.
     pub machine: S,
@@ -54,7 +54,8 @@ pub struct Recovered {
 /// If a disk operation fails, or the stores contradict each other.
 pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, OpenError> {
     install_newest_snapshot(stores)?;
-    let RecoveredLog { ballot, mut log, committed, cut_off_bytes } = stores.log.recovered().clone();
+    let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
+        stores.log.recovered().clone();
     let finished_install = stores.machine.install_unfinished();
     if finished_install {
         log = reset_log(stores)?;
@@ -76,7 +77,7 @@ pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, Ope
     let purge_bound = PurgeBound { durable: stores.machine.durable()?, snapshot: newest };
     let applied = applied.index;
     let snapshot = newest.min(applied);
-    let saved = Saved { ballot, log, applied, committed, snapshot };
+    let saved = Saved { hard_state, log, applied, committed, snapshot };
     Ok(Recovered { saved, purge_bound, finished_install, cut_off_bytes })
 }
 

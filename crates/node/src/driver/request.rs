@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use raft_core::{Change, Index, NodeId, Position, Refusal, Ticket, Time};
+use raft_core::{Change, Index, NodeId, Position, Rejection, Ticket, Time};
 
 use super::config::DriverLimits;
 
@@ -110,9 +110,9 @@ pub enum NotDone {
     /// No leader is known.
     #[error("there is no leader; try again later")]
     NoLeader,
-    /// The core refused it, on this node or on the leader.
+    /// The core rejected it, on this node or on the leader.
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(Rejection),
     /// A later leader has committed an entry, and the log before that does not have this request.
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,
@@ -159,7 +159,7 @@ impl Waiter {
 
 /// The requests that have no answer yet, each with its caller.
 ///
-/// Their number and the bytes of their commands are limited here. No later step refuses a
+/// Their number and the bytes of their commands are limited here. No later step rejects a
 /// request because there are too many, and none blocks.
 #[derive(Debug)]
 pub struct PendingCalls<C> {
@@ -251,15 +251,15 @@ mod tests {
     }
 
     #[test]
-    fn too_many_requests_are_refused() {
+    fn too_many_requests_are_rejected() {
         let mut pending = pending(2, 100);
         assert_eq!(pending.admit(CallId(1), &write(1), "first"), Ok(()));
         assert_eq!(pending.admit(CallId(2), &write(1), "second"), Ok(()));
-        let refused = TooManyRequests { requests: 2, bytes: 2 };
-        assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Err(refused));
+        let rejected = TooManyRequests { requests: 2, bytes: 2 };
+        assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Err(rejected));
         assert_eq!(pending.complete(CallId(1)), Some("first"));
         assert_eq!(pending.complete(CallId(1)), None, "it was completed before");
-        assert_eq!(pending.complete(CallId(3)), None, "it was refused");
+        assert_eq!(pending.complete(CallId(3)), None, "it was rejected");
         assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Ok(()));
         assert_eq!(pending.complete(CallId(2)), Some("second"));
         assert_eq!(pending.complete(CallId(3)), Some("third"));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_bytes_are_refused() {
+    fn too_many_bytes_are_rejected() {
         let mut pending = pending(10, 100);
         assert_eq!(pending.admit(CallId(1), &write(90), ""), Ok(()));
         assert!(pending.admit(CallId(2), &write(11), "").is_err());

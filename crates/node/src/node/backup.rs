@@ -1,4 +1,4 @@
-//! Takes backups of a running node, and makes data folders from them.
+//! Takes backups of a running node, and makes data directories from them.
 //!
 //! ```text
 //!   Client::backup ──▶ a file: etcd's database, then its SHA-256 ──▶ NodeBuilder::restore
@@ -18,14 +18,14 @@ use bytes::Bytes;
 use kv_statemachine::KvView;
 use kv_statemachine::auth::Need;
 use kv_statemachine::backup::{BackupError, Export, Imported, import, unapplied_entries};
-use raft_core::{Ballot, Membership, NodeId};
+use raft_core::{HardState, Membership, NodeId};
 use raft_storage::{LogWrite, StateMachine, StorageError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::builder::{NodeBuilder, Settings, StartError};
-use super::folder::{self, Owner};
-use super::{Client, Error, Founder, launch, member};
+use super::directory::{self, Owner};
+use super::{Client, Error, InitialMember, launch, member};
 
 /// How many backups a node sends at a time. Each has a thread for slow reads, and keeps the old
 /// data of its state on the disk.
@@ -175,7 +175,7 @@ pub enum RestoreSource {
     File(PathBuf),
     /// The same, but its SHA-256 may be wrong or missing, as in a copy of etcd's `member/snap/db`.
     UncheckedFile(PathBuf),
-    /// The data folder of an etcd that was stopped. It is only read.
+    /// The data directory of an etcd that was stopped. It is only read.
     EtcdDataDir {
         /// etcd's `--data-dir`.
         data_dir: PathBuf,
@@ -184,11 +184,11 @@ pub enum RestoreSource {
     },
 }
 
-/// What a restored data folder contains.
+/// What a restored data directory contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The id of the new cluster. It depends on the members and on the data, so members that were
-    /// restored from different data refuse each other.
+    /// restored from different data reject each other.
     pub cluster: u64,
     /// The id of this member.
     pub member: NodeId,
@@ -215,7 +215,7 @@ pub enum RestoreError {
         /// The reason, and what to do.
         why: String,
     },
-    /// A setting is invalid, or the data folder cannot be used.
+    /// A setting is invalid, or the data directory cannot be used.
     #[error(transparent)]
     Node(#[from] StartError),
 }
@@ -227,14 +227,14 @@ impl From<StorageError> for RestoreError {
 }
 
 impl NodeBuilder {
-    /// Makes the data folder of this member of a new cluster, with the data of a backup. Call it
-    /// for each founder, with the same source, and then start them. It blocks until it is done.
+    /// Makes the data directory of this member of a new cluster, with the data of a backup. Call it
+    /// for each initial member, with the same source, and then start them. It blocks until it is done.
     ///
     /// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Use
     /// that if clients may have seen later revisions than the backup has.
     ///
-    /// The data folder must be empty. If the restore fails or is interrupted after it has begun
-    /// to write, no node starts with that folder until a restore has succeeded there.
+    /// The data directory must be empty. If the restore fails or is interrupted after it has begun
+    /// to write, no node starts with that directory until a restore has succeeded there.
     ///
     /// # Errors
     ///
@@ -245,29 +245,29 @@ impl NodeBuilder {
         revision_bump: u64,
     ) -> Result<Restored, RestoreError> {
         let NodeBuilder { common: mut settings, special } = self;
-        let own = settings.find_own_founder()?;
-        let founding = launch::founding_owner(&settings, &own)?;
+        let own = settings.find_own_initial_member()?;
+        let founding = launch::bootstrap_owner(&settings, &own)?;
         let (data_dir, seed) = (&settings.data_dir, launch::random()?);
         let (path, file) = source.open()?;
 
-        let restore = folder::Restore::begin(data_dir)?;
+        let restore = directory::Restore::begin(data_dir)?;
         let store = super::open_state(&restore.temporary(), &founding, seed, special.in_memory)?;
-        store.keep_merges_within(u64::MAX)?;
+        store.keep_compactions_within(u64::MAX)?;
         let membership = founding.bootstrap.membership.clone();
         let Imported { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
                 error => unusable(&path, error),
             })?;
-        let mut sink = folder::open_snapshots(data_dir, settings.disk_reserve)?.create()?;
+        let mut sink = directory::open_snapshots(data_dir, settings.disk_reserve)?.create()?;
         let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
         sink.finish(covered.clone())?;
 
         let view = machine.reader().view();
         let cluster = member::restored_cluster_id(founding.cluster, view.state_hash()?);
-        let (mut log, _) = folder::open_log(data_dir, &Owner { cluster, ..founding }, seed)?;
-        let ballot = Ballot { term: covered.position.term, vote: None };
-        log.write(&[LogWrite::Ballot(ballot), LogWrite::Reset(covered)])?;
+        let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..founding }, seed)?;
+        let hard_state = HardState { term: covered.position.term, vote: None };
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
         let restored = Restored {
             cluster,
             member: founding.node,
@@ -283,27 +283,31 @@ impl NodeBuilder {
     }
 }
 
-/// Refuses the first start of a restored folder if the settings name other members than the
+/// Rejects the first start of a restored directory if the settings name other members than the
 /// restore did. Later starts ignore these settings, since members change. Without this check,
-/// three folders that were restored without `--initial-cluster` would run as three clusters.
+/// three directories that were restored without `--initial-cluster` would run as three clusters.
 pub(super) fn check_members(
     settings: &Settings,
     restored: &Membership,
     own: NodeId,
 ) -> Result<(), StartError> {
     let restored = member::members(restored);
-    let given = member::members(&member::bootstrap(&settings.founders, "").membership);
+    let given = member::members(&member::bootstrap(&settings.initial_members, "").membership);
     let is_same = given.len() == restored.len()
-        && given.values().all(|founder| restored.values().any(|other| other == founder))
+        && given
+            .values()
+            .all(|initial_member| restored.values().any(|other| other == initial_member))
         && restored.get(&own).is_some_and(|own| own.name == settings.name);
-    // A single founder is the default, for a start without a list of members.
+    // A single initial member is the default, for a start without a list of members.
     if given.len() == 1 || is_same {
         return Ok(());
     }
-    let describe = |founder: &Founder| format!("{}={}", founder.name, founder.peer_urls.join(","));
+    let describe = |initial_member: &InitialMember| {
+        format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
+    };
     Err(StartError::Config(format!(
         "{} was restored for the member {} of {}, but --name and --initial-cluster say otherwise: \
-         correct them, or delete the folder and restore it with these flags",
+         correct them, or delete the directory and restore it with these flags",
         settings.data_dir.display(),
         restored.get(&own).map_or("", |own| &own.name),
         restored.values().map(describe).collect::<Vec<_>>().join(",")
@@ -318,10 +322,10 @@ impl RestoreSource {
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join("member/snap/db"),
         };
         if path.is_dir() {
-            return Err(unusable(&path, "it is a folder; that of etcd needs --from-data-dir"));
+            return Err(unusable(&path, "it is a directory; that of etcd needs --from-data-dir"));
         }
         if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
-            return Err(unusable(&path, "it is missing, so this is no data folder of etcd"));
+            return Err(unusable(&path, "it is missing, so this is no data directory of etcd"));
         }
         let file = File::open(&path).map_err(|error| unusable(&path, error))?;
         // etcd holds a lock on its database while it runs.
@@ -366,13 +370,13 @@ fn check_hash(mut file: &File) -> io::Result<Option<String>> {
 }
 
 /// Says which writes are only in etcd's write-ahead log.
-fn check_wal(database: &File, folder: &Path) -> Result<Option<String>, BackupError> {
-    let listed = fs::read_dir(folder).into_iter().flatten();
+fn check_wal(database: &File, directory: &Path) -> Result<Option<String>, BackupError> {
+    let listed = fs::read_dir(directory).into_iter().flatten();
     let mut files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
     files.sort();
     let problem = if files.is_empty() {
-        format!("it may lack writes, and {} has no log to compare it with", folder.display())
+        format!("it may lack writes, and {} has no log to compare it with", directory.display())
     } else {
         let files = files.iter().map(|path| File::open(path).map(BufReader::new));
         match unapplied_entries(database, files)? {

@@ -20,9 +20,9 @@ use super::auth::AuthSettings;
 use super::change_rules::ChangePolicy;
 use super::client::ClientLimits;
 use super::corruption::CorruptionChecks;
-use super::member::Founder;
+use super::member::InitialMember;
 use super::space::{DiskReserve, DiskSpaceSource};
-use super::{Node, folder, force_new_cluster, member};
+use super::{Node, directory, force_new_cluster, member};
 use crate::driver::{DriverLimits, OpenError};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
 
@@ -51,8 +51,8 @@ pub struct Settings {
     pub name: String,
     pub data_dir: PathBuf,
     pub token: String,
-    pub founders: Vec<Founder>,
-    pub stores_founder_names: bool,
+    pub initial_members: Vec<InitialMember>,
+    pub stores_initial_member_names: bool,
     pub advertised: Vec<String>,
     /// With `None`, TLS is required if the node has certificates for peers.
     pub listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
@@ -78,9 +78,9 @@ pub struct Settings {
 /// Where a node keeps its log.
 #[derive(Default)]
 pub enum LogLocation {
-    /// In the data folder.
+    /// In the data directory.
     #[default]
-    Folder,
+    Directory,
     /// In memory, like the snapshots.
     Memory,
     /// In a store that the embedding program supplies.
@@ -110,7 +110,7 @@ pub enum StartError {
     /// The address of a peer is invalid.
     #[error(transparent)]
     Address(#[from] InvalidAddress),
-    /// A folder cannot be used.
+    /// A directory cannot be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The replica cannot start from the data on the disk.
@@ -124,51 +124,51 @@ pub enum StartError {
         /// The error of the operating system.
         error: io::Error,
     },
-    /// The folder holds data of etcd, which a new, empty store would replace.
+    /// The directory holds data of etcd, which a new, empty store would replace.
     #[error(
-        "{folder} holds the data of etcd, and balsa would begin with an empty store. To keep the \
-         data, convert them (docs/migration.md): balsa restore --from-data-dir {folder} --data-dir \
-         NEW --name NAME --initial-cluster MEMBERS. To begin without them, name an empty folder \
+        "{directory} holds the data of etcd, and balsa would begin with an empty store. To keep the \
+         data, convert them (docs/migration.md): balsa restore --from-data-dir {directory} --data-dir \
+         NEW --name NAME --initial-cluster MEMBERS. To begin without them, name an empty directory \
          with --data-dir"
     )]
     EtcdData {
-        /// The folder with the data of etcd.
-        folder: String,
+        /// The directory with the data of etcd.
+        directory: String,
     },
-    /// This member was in the cluster before, with another data folder. Its votes and acknowledged
-    /// entries are in that folder, not in this one (docs/rules.md, rule 13).
+    /// This member was in the cluster before, with another data directory. Its votes and acknowledged
+    /// entries are in that directory, not in this one (docs/rules.md, rule 13).
     #[error(
-        "member {member:x} was in the cluster before with the data folder {recorded:016x}, and \
-         {folder} is empty: bring the old folder back, or remove the member and add it anew \
-         (reported by member {answered_by:x})"
+        "member {member:x} was in the cluster before with the data directory {recorded:016x}, and \
+         {directory} is empty: bring the old directory back, or remove the member and add it anew \
+         (reported by member {responder:x})"
     )]
     WasThereBefore {
         /// This member.
         member: NodeId,
-        /// The id of its old data folder.
+        /// The id of its old data directory.
         recorded: u64,
-        /// The empty folder.
-        folder: String,
+        /// The empty directory.
+        directory: String,
         /// The member that reported this.
-        answered_by: NodeId,
+        responder: NodeId,
     },
     /// The cluster that the node should join does not know it or cannot be reached.
     #[error("{0}")]
     Join(String),
-    /// [`NodeBuilder::force_new_cluster`] was refused.
+    /// [`NodeBuilder::force_new_cluster`] was rejected.
     #[error("{0}")]
     NotForced(String),
     /// This member was removed from the cluster.
     #[error(
         "member {member:x} was removed from the cluster for good (reported by member \
-         {answered_by:x}): to come back it must be added anew, and join with \
+         {responder:x}): to come back it must be added anew, and join with \
          --initial-cluster-state existing"
     )]
     Removed {
         /// This member's id.
         member: u64,
         /// The member that reported this.
-        answered_by: u64,
+        responder: u64,
     },
     /// The data of this member differ from those of the other members. The text begins as in etcd.
     #[error(
@@ -181,7 +181,7 @@ pub enum StartError {
         /// The revision at which they were compared.
         revision: i64,
     },
-    /// The operating system refused threads or random numbers.
+    /// The operating system rejected threads or random numbers.
     #[error("{what}: {error}")]
     System {
         /// What failed.
@@ -204,8 +204,8 @@ impl<S> NodeBuilder<S> {
             name: "default".to_owned(),
             data_dir: PathBuf::from("default.balsa"),
             token: "etcd-cluster".to_owned(),
-            founders: Vec::new(),
-            stores_founder_names: true,
+            initial_members: Vec::new(),
+            stores_initial_member_names: true,
             advertised: Vec::new(),
             listen_peer: Vec::new(),
             peer_options: Options::default(),
@@ -220,7 +220,7 @@ impl<S> NodeBuilder<S> {
             client_limits: ClientLimits::default(),
             disk_reserve: DiskReserve::default(),
             threads: Threads::default(),
-            log: LogLocation::Folder,
+            log: LogLocation::Directory,
             snapshot_store: None,
             transport: None,
             observer: Arc::new(Unobserved),
@@ -234,7 +234,7 @@ impl<S> NodeBuilder<S> {
         self
     }
 
-    /// The folder for all data. It is created if it does not exist.
+    /// The directory for all data. It is created if it does not exist.
     pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
         self.common.data_dir = data_dir.into();
         self
@@ -247,49 +247,49 @@ impl<S> NodeBuilder<S> {
     }
 
     /// Adds a member that the cluster is founded with. This node must be among them, and all
-    /// founders must get the same list. A node that has data ignores the list. Without any founder,
+    /// initial members must get the same list. A node that has data ignores the list. Without any initial member,
     /// the node is a cluster of its own at `http://localhost:2380`.
-    pub fn founder<U: Into<String>>(
+    pub fn initial_member<U: Into<String>>(
         mut self,
         name: impl Into<String>,
         peer_urls: impl IntoIterator<Item = U>,
     ) -> Self {
         let peer_urls = peer_urls.into_iter().map(Into::into).collect();
-        self.common.founders.push(Founder { name: name.into(), peer_urls });
+        self.common.initial_members.push(InitialMember { name: name.into(), peer_urls });
         self
     }
 
     /// Adds all members that the cluster is founded with, each by its name and its address, such as
-    /// `10.0.0.1:2380` or `https://10.0.0.1:2380`. See [`NodeBuilder::founder`].
-    pub fn founders<N: Into<String>, A: fmt::Display>(
+    /// `10.0.0.1:2380` or `https://10.0.0.1:2380`. See [`NodeBuilder::initial_member`].
+    pub fn initial_members<N: Into<String>, A: fmt::Display>(
         self,
         members: impl IntoIterator<Item = (N, A)>,
     ) -> Self {
-        let add_founder = |builder: Self, (name, address): (N, A)| {
-            builder.founder(name, [member::peer_url(address)])
+        let add_initial_member = |builder: Self, (name, address): (N, A)| {
+            builder.initial_member(name, [member::peer_url(address)])
         };
-        members.into_iter().fold(self, add_founder)
+        members.into_iter().fold(self, add_initial_member)
     }
 
-    /// Leaves the names of the founders out of the first membership, for founders that know only
+    /// Leaves the names of the initial members out of the first membership, for initial members that know only
     /// each other's URLs. All of them must begin with the same membership, so all must call this.
-    /// The names in the list then only say which founder this node is. Members of the key-value
+    /// The names in the list then only say which initial member this node is. Members of the key-value
     /// store publish their names when the cluster runs.
-    pub fn unnamed_founders(mut self) -> Self {
-        self.common.stores_founder_names = false;
+    pub fn unnamed_initial_members(mut self) -> Self {
+        self.common.stores_initial_member_names = false;
         self
     }
 
-    /// The peer URLs of this node, if they are configured apart from the list of founders. The node
+    /// The peer URLs of this node, if they are configured apart from the list of initial members. The node
     /// founds a cluster only if both lead to the same addresses.
     pub fn advertise_peer<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.common.advertised = urls.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Joins a running cluster that this node was added to. With an empty data folder, the node
+    /// Joins a running cluster that this node was added to. With an empty data directory, the node
     /// asks the other members for its id and gets the data from them. The members given with
-    /// [`NodeBuilder::founder`] must be the current members of the cluster. A node that has data
+    /// [`NodeBuilder::initial_member`] must be the current members of the cluster. A node that has data
     /// ignores this.
     pub fn join_existing(mut self) -> Self {
         self.common.joins = true;
@@ -335,7 +335,7 @@ impl<S> NodeBuilder<S> {
     ///
     /// let node = Node::builder()
     ///     .name("a")
-    ///     .founders([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
+    ///     .initial members([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
     ///     .listen_peer("10.0.0.1:2380".parse::<std::net::SocketAddr>()?)
     ///     .peer_tls(Tls::load(TlsConfig::mutual("a.pem", "a.key", "ca.pem"))?)
     ///     .start()
@@ -418,7 +418,7 @@ impl<S> NodeBuilder<S> {
     /// Uses a log store of the caller. A new one must begin with [`NodeBuilder::bootstrap`].
     ///
     /// A member must not restart with an empty log store, since its votes would be lost. If the log
-    /// is in the data folder, the other members detect that and refuse the member; here they
+    /// is in the data directory, the other members detect that and reject the member; here they
     /// cannot.
     pub fn log_store(mut self, store: impl LogStore + 'static) -> Self {
         self.common.log = LogLocation::Custom(Box::new(store));
@@ -444,7 +444,7 @@ impl<S> NodeBuilder<S> {
     }
 
     /// The initial position and membership for the log and the state of a new cluster. Call it
-    /// after the founders and the cluster token are set.
+    /// after the initial members and the cluster token are set.
     pub fn bootstrap(&self) -> SnapshotMeta {
         self.common.bootstrap()
     }
@@ -452,10 +452,10 @@ impl<S> NodeBuilder<S> {
 
 /// The settings of the key-value store.
 impl NodeBuilder {
-    /// The folder where etcd would have the data of this member. If it holds any, no new cluster
-    /// with an empty store is founded. The same is true for the data folder.
-    pub fn etcd_data_dir(mut self, folder: impl Into<PathBuf>) -> NodeBuilder {
-        self.special.etcd_data_dir = Some(folder.into());
+    /// The directory where etcd would have the data of this member. If it holds any, no new cluster
+    /// with an empty store is founded. The same is true for the data directory.
+    pub fn etcd_data_dir(mut self, directory: impl Into<PathBuf>) -> NodeBuilder {
+        self.special.etcd_data_dir = Some(directory.into());
         self
     }
 
@@ -468,7 +468,7 @@ impl NodeBuilder {
         self
     }
 
-    /// The maximum size of the state, in bytes, before puts are refused and the alarm NOSPACE is
+    /// The maximum size of the state, in bytes, before puts are rejected and the alarm NOSPACE is
     /// raised. `None`, the default, means no limit.
     pub fn quota_bytes(mut self, quota: Option<u64>) -> NodeBuilder {
         self.special.quota = quota;
@@ -494,8 +494,8 @@ impl NodeBuilder {
         self
     }
 
-    /// How much space is kept free on the file systems of the data folder. With less, puts are
-    /// refused and the alarm NOSPACE is raised, until twice as much is free.
+    /// How much space is kept free on the file systems of the data directory. With less, puts are
+    /// rejected and the alarm NOSPACE is raised, until twice as much is free.
     pub fn disk_reserve(mut self, reserve: DiskReserve) -> NodeBuilder {
         self.common.disk_reserve = reserve;
         self
@@ -521,15 +521,15 @@ impl NodeBuilder {
         self
     }
 
-    /// Whether the data folder is empty, so that a start needs the list of founders.
+    /// Whether the data directory is empty, so that a start needs the list of initial members.
     ///
     /// # Errors
     ///
-    /// If the folder cannot be read, or the node may not start with an empty one.
-    pub fn needs_founders(&self) -> Result<bool, StartError> {
+    /// If the directory cannot be read, or the node may not start with an empty one.
+    pub fn needs_initial_members(&self) -> Result<bool, StartError> {
         super::check_no_etcd_data(&self.common, &self.special)?;
         let is_new = self.common.is_new()?;
-        force_new_cluster::check_folder(&self.common, is_new)?;
+        force_new_cluster::check_dir(&self.common, is_new)?;
         Ok(is_new)
     }
 
@@ -545,37 +545,38 @@ impl NodeBuilder {
 }
 
 impl Settings {
-    /// The founders. By default the node itself is the only one.
-    fn all_founders(&self) -> Vec<Founder> {
-        if !self.founders.is_empty() {
-            return self.founders.clone();
+    /// The initial members. By default the node itself is the only one.
+    fn all_initial_members(&self) -> Vec<InitialMember> {
+        if !self.initial_members.is_empty() {
+            return self.initial_members.clone();
         }
         let peer_urls = vec!["http://localhost:2380".to_owned()];
-        vec![Founder { name: self.name.clone(), peer_urls }]
+        vec![InitialMember { name: self.name.clone(), peer_urls }]
     }
 
     /// The initial position and membership of a new cluster.
     pub fn bootstrap(&self) -> SnapshotMeta {
-        let mut founders = self.all_founders();
-        if !self.stores_founder_names {
-            founders.iter_mut().for_each(|founder| founder.name.clear());
+        let mut initial_members = self.all_initial_members();
+        if !self.stores_initial_member_names {
+            initial_members.iter_mut().for_each(|initial_member| initial_member.name.clear());
         }
-        member::bootstrap(&founders, &self.token)
+        member::bootstrap(&initial_members, &self.token)
     }
 
     /// Whether the node has no log yet.
     pub fn is_new(&self) -> Result<bool, StorageError> {
         Ok(match self.log {
-            LogLocation::Folder => folder::identify(&self.data_dir)?.is_none(),
+            LogLocation::Directory => directory::identify(&self.data_dir)?.is_none(),
             LogLocation::Memory => true,
             LogLocation::Custom(_) => false,
         })
     }
 
-    /// Checks that this node has certificates, if it needs them to reach a founder.
+    /// Checks that this node has certificates, if it needs them to reach an initial member.
     pub fn check_peer_tls(&self) -> Result<(), StartError> {
         let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
-        for url in self.founders.iter().flat_map(|founder| &founder.peer_urls) {
+        for url in self.initial_members.iter().flat_map(|initial_member| &initial_member.peer_urls)
+        {
             if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
                 return Err(StartError::Config(format!(
                     "{url} needs TLS between peers: set --peer-cert-file and --peer-key-file"
@@ -585,30 +586,30 @@ impl Settings {
         Ok(())
     }
 
-    /// Checks the founders, and returns this member among them. Without any founder, this member
+    /// Checks the initial members, and returns this member among them. Without any initial member, this member
     /// becomes the only one.
-    pub fn find_own_founder(&mut self) -> Result<Founder, StartError> {
-        self.founders = self.all_founders();
-        for founder in &self.founders {
-            let texts = founder.peer_urls.iter().chain([&founder.name]);
+    pub fn find_own_initial_member(&mut self) -> Result<InitialMember, StartError> {
+        self.initial_members = self.all_initial_members();
+        for initial_member in &self.initial_members {
+            let texts = initial_member.peer_urls.iter().chain([&initial_member.name]);
             if texts.clone().any(|text| text.contains(char::is_control)) {
-                let name = &founder.name;
+                let name = &initial_member.name;
                 return Err(StartError::Config(format!(
                     "member {name:?}: name and URLs must not hold control characters"
                 )));
             }
-            if founder.peer_urls.is_empty() {
-                let name = &founder.name;
+            if initial_member.peer_urls.is_empty() {
+                let name = &initial_member.name;
                 return Err(StartError::Config(format!("member {name:?} has no peer URL")));
             }
-            for url in &founder.peer_urls {
+            for url in &initial_member.peer_urls {
                 url.parse::<PeerAddress>()?;
             }
         }
-        let is_own = |founder: &&Founder| founder.name == self.name;
-        let mut own = self.founders.iter().filter(is_own);
+        let is_own = |initial_member: &&InitialMember| initial_member.name == self.name;
+        let mut own = self.initial_members.iter().filter(is_own);
         match (own.next(), own.next()) {
-            (Some(founder), None) => Ok(founder.clone()),
+            (Some(initial_member), None) => Ok(initial_member.clone()),
             (None, _) => Err(StartError::Config(format!(
                 "{:?} is not among the members of the initial cluster",
                 self.name

@@ -19,9 +19,9 @@ use std::collections::BTreeMap;
 
 use raft_core::quorum::majority;
 use raft_core::{Index, Membership, NodeId, Step};
-use raft_net::{ChangeRefusal, MemberChange, MemberStatus, PeerAddress};
+use raft_net::{ChangeRejection, MemberChange, MemberStatus, PeerAddress};
 
-use super::member::{self, Founder};
+use super::member::{self, InitialMember};
 
 /// The maximum number of peer URLs of a member, and the maximum length of each, in bytes. All
 /// members store them and write them with each change.
@@ -31,7 +31,7 @@ const MAX_URL_BYTES: usize = 1000;
 /// The settings for membership changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangePolicy {
-    /// Whether changes that endanger the majority are refused.
+    /// Whether changes that endanger the majority are rejected.
     pub is_strict: bool,
     /// The maximum number of learners.
     pub max_learners: u64,
@@ -71,7 +71,7 @@ pub fn check(
     cluster: &Cluster<'_>,
     policy: ChangePolicy,
     unix_seconds: u64,
-) -> Result<(NodeId, Step), ChangeRefusal> {
+) -> Result<(NodeId, Step), ChangeRejection> {
     match change {
         MemberChange::Add { peer_urls, is_learner } => {
             let peer_urls = checked_urls(peer_urls)?;
@@ -81,13 +81,13 @@ pub fn check(
             }
             let known = cluster.membership;
             if known.members.contains_key(&id) || known.removed.contains(&id) {
-                return Err(ChangeRefusal::MemberExists);
+                return Err(ChangeRejection::MemberExists);
             }
             cluster.check_free(&peer_urls, None)?;
             if *is_learner && known.learners().count() as u64 >= policy.max_learners {
-                return Err(ChangeRefusal::TooManyLearners);
+                return Err(ChangeRejection::TooManyLearners);
             }
-            let context = member::encode(&Founder { name: String::new(), peer_urls });
+            let context = member::encode(&InitialMember { name: String::new(), peer_urls });
             let step = match is_learner {
                 true => Step::AddLearner { id, context },
                 false => Step::AddVoter { id, context },
@@ -96,9 +96,9 @@ pub fn check(
         }
         MemberChange::Remove(id) => {
             cluster.check_present(*id)?;
-            // This is refused even without the strict check.
+            // This is rejected even without the strict check.
             if cluster.membership.voters.iter().all(|voter| voter == id) {
-                return Err(ChangeRefusal::LastVoter);
+                return Err(ChangeRejection::LastVoter);
             }
             if policy.is_strict && cluster.membership.is_voter(*id) {
                 cluster.may_remove(*id)?;
@@ -108,25 +108,26 @@ pub fn check(
         MemberChange::Promote(id) => {
             cluster.check_present(*id)?;
             if !cluster.has_caught_up(*id) {
-                return Err(ChangeRefusal::LearnerNotReady);
+                return Err(ChangeRejection::LearnerNotReady);
             }
             if policy.is_strict {
                 cluster.may_promote()?;
             }
             match cluster.membership.is_learner(*id) {
                 true => Ok((*id, Step::Promote(*id))),
-                false => Err(ChangeRefusal::NotLearner),
+                false => Err(ChangeRejection::NotLearner),
             }
         }
         MemberChange::Update { id, peer_urls } => {
             let peer_urls = checked_urls(peer_urls)?;
             cluster.check_present(*id)?;
             cluster.check_free(&peer_urls, Some(*id))?;
-            // The change must not remove the name that a founder has in the membership. Names that
+            // The change must not remove the name that an initial member has in the membership. Names that
             // members publish later are in the replicated state.
             let mut known = member::members(cluster.membership);
-            let name = known.remove(id).map(|founder| founder.name).unwrap_or_default();
-            let context = member::encode(&Founder { name, peer_urls });
+            let name =
+                known.remove(id).map(|initial_member| initial_member.name).unwrap_or_default();
+            let context = member::encode(&InitialMember { name, peer_urls });
             Ok((*id, Step::SetContext { id: *id, context }))
         }
     }
@@ -134,37 +135,37 @@ pub fn check(
 
 /// Checks that the URLs are `http(s)://host:port` or `unix(s)://path`, without anything after
 /// it. Returns them sorted.
-fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRefusal> {
+fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRejection> {
     if urls.len() > MAX_PEER_URLS || urls.iter().any(|url| url.len() > MAX_URL_BYTES) {
-        return Err(ChangeRefusal::BadUrls);
+        return Err(ChangeRejection::BadUrls);
     }
     let mut checked = Vec::new();
     for url in urls {
         let url = url.trim();
         let is_bare = url.contains("://") && !url.ends_with('/');
         if !is_bare || url.parse::<PeerAddress>().is_err() {
-            return Err(ChangeRefusal::BadUrls);
+            return Err(ChangeRejection::BadUrls);
         }
         checked.push(url.to_owned());
     }
     checked.sort();
-    if checked.is_empty() { Err(ChangeRefusal::BadUrls) } else { Ok(checked) }
+    if checked.is_empty() { Err(ChangeRejection::BadUrls) } else { Ok(checked) }
 }
 
 impl Cluster<'_> {
-    fn check_present(&self, id: NodeId) -> Result<(), ChangeRefusal> {
+    fn check_present(&self, id: NodeId) -> Result<(), ChangeRejection> {
         match self.membership.members.contains_key(&id) {
             true => Ok(()),
-            false => Err(ChangeRefusal::MemberNotFound),
+            false => Err(ChangeRejection::MemberNotFound),
         }
     }
 
     /// Checks that no member except `except` uses one of the URLs.
-    fn check_free(&self, urls: &[String], except: Option<NodeId>) -> Result<(), ChangeRefusal> {
+    fn check_free(&self, urls: &[String], except: Option<NodeId>) -> Result<(), ChangeRejection> {
         let others = self.members.iter().filter(|member| Some(member.id) != except);
         let mut taken = others.flat_map(|member| &member.peer_urls);
         match taken.any(|url| urls.contains(url)) {
-            true => Err(ChangeRefusal::PeerUrlExists),
+            true => Err(ChangeRejection::PeerUrlExists),
             false => Ok(()),
         }
     }
@@ -186,42 +187,42 @@ impl Cluster<'_> {
         self.voters().filter(counts).count() as u64
     }
 
-    fn may_add(&self, is_learner: bool) -> Result<(), ChangeRefusal> {
+    fn may_add(&self, is_learner: bool) -> Result<(), ChangeRejection> {
         let voters = self.voters().count() as u64;
         // A single voter may always add a second one; otherwise no cluster could grow.
         if voters == 1 {
             return Ok(());
         }
         if !is_learner && self.started(None) < majority(voters + 1) {
-            return Err(ChangeRefusal::NotEnoughStarted);
+            return Err(ChangeRejection::NotEnoughStarted);
         }
         // The new member counts as a voter that is not connected.
         if self.connected() < majority(voters + 1) {
-            return Err(ChangeRefusal::Unhealthy);
+            return Err(ChangeRejection::Unhealthy);
         }
         Ok(())
     }
 
-    fn may_remove(&self, id: NodeId) -> Result<(), ChangeRefusal> {
+    fn may_remove(&self, id: NodeId) -> Result<(), ChangeRejection> {
         let rest = self.voters().filter(|member| member.id != id).count() as u64;
         if self.started(Some(id)) < majority(rest) {
-            return Err(ChangeRefusal::NotEnoughStarted);
+            return Err(ChangeRejection::NotEnoughStarted);
         }
         // The removal of a member that is not connected does not reduce the connected ones.
         if id != self.own && !(self.is_connected)(id) {
             return Ok(());
         }
         if self.connected() - 1 < majority(rest) {
-            return Err(ChangeRefusal::Unhealthy);
+            return Err(ChangeRejection::Unhealthy);
         }
         Ok(())
     }
 
-    fn may_promote(&self) -> Result<(), ChangeRefusal> {
+    fn may_promote(&self) -> Result<(), ChangeRejection> {
         // The learner counts as a voter that has started.
         let voters = self.voters().count() as u64 + 1;
         match self.started(None) + 1 < majority(voters) {
-            true => Err(ChangeRefusal::NotEnoughStarted),
+            true => Err(ChangeRejection::NotEnoughStarted),
             false => Ok(()),
         }
     }
@@ -255,14 +256,14 @@ mod tests {
             let member = |id: u64| {
                 let urls = vec![format!("http://h{id}:1")];
                 let name = if unstarted.contains(&id) { "" } else { "n" }.to_owned();
-                (NodeId(id), Founder { name, peer_urls: urls })
+                (NodeId(id), InitialMember { name, peer_urls: urls })
             };
-            let founders = (1..=voters).map(member).map(|(id, founder)| {
-                let context = member::encode(&founder);
+            let initial_members = (1..=voters).map(member).map(|(id, initial_member)| {
+                let context = member::encode(&initial_member);
                 (id, raft_core::Member { storage_id: None, context })
             });
             let mut cluster = TestCluster {
-                membership: Membership::new(founders),
+                membership: Membership::new(initial_members),
                 members: Vec::new(),
                 disconnected: disconnected.to_vec(),
                 matched: 100,
@@ -273,10 +274,10 @@ mod tests {
 
         /// Updates the list of members from the membership.
         fn list_members(&mut self) {
-            let status = |(id, founder): (NodeId, Founder)| MemberStatus {
+            let status = |(id, initial_member): (NodeId, InitialMember)| MemberStatus {
                 id,
-                name: founder.name,
-                peer_urls: founder.peer_urls,
+                name: initial_member.name,
+                peer_urls: initial_member.peer_urls,
                 client_urls: Vec::new(),
                 is_learner: self.membership.is_learner(id),
             };
@@ -291,12 +292,12 @@ mod tests {
         }
 
         fn learner(id: u64) -> Step {
-            let founder =
-                Founder { name: "n".to_owned(), peer_urls: vec![format!("http://h{id}:1")] };
-            Step::AddLearner { id: NodeId(id), context: member::encode(&founder) }
+            let initial_member =
+                InitialMember { name: "n".to_owned(), peer_urls: vec![format!("http://h{id}:1")] };
+            Step::AddLearner { id: NodeId(id), context: member::encode(&initial_member) }
         }
 
-        fn check(&self, change: &MemberChange) -> Result<(NodeId, Step), ChangeRefusal> {
+        fn check(&self, change: &MemberChange) -> Result<(NodeId, Step), ChangeRejection> {
             self.check_by(change, ChangePolicy::default())
         }
 
@@ -304,7 +305,7 @@ mod tests {
             &self,
             change: &MemberChange,
             policy: ChangePolicy,
-        ) -> Result<(NodeId, Step), ChangeRefusal> {
+        ) -> Result<(NodeId, Step), ChangeRejection> {
             let cluster = Cluster {
                 own: NodeId(1),
                 membership: &self.membership,
@@ -340,43 +341,43 @@ mod tests {
     }
 
     #[test]
-    fn invalid_peer_urls_are_refused() {
+    fn invalid_peer_urls_are_rejected() {
         let cluster = TestCluster::of(1, &[], &[]);
         for url in ["", "h9:1", "ftp://h9:1", "http://h9", "http://h9:1/", "http://h9:1/x"] {
-            assert_eq!(cluster.check(&add(url)), Err(ChangeRefusal::BadUrls), "{url}");
+            assert_eq!(cluster.check(&add(url)), Err(ChangeRejection::BadUrls), "{url}");
         }
         let nowhere = MemberChange::Add { peer_urls: Vec::new(), is_learner: false };
-        assert_eq!(cluster.check(&nowhere), Err(ChangeRefusal::BadUrls));
+        assert_eq!(cluster.check(&nowhere), Err(ChangeRejection::BadUrls));
     }
 
     #[test]
     fn the_number_and_length_of_urls_are_limited() {
         let cluster = TestCluster::of(1, &[], &[]);
         let long = format!("http://{}:1", "h".repeat(MAX_URL_BYTES));
-        assert_eq!(cluster.check(&add(&long)), Err(ChangeRefusal::BadUrls));
+        assert_eq!(cluster.check(&add(&long)), Err(ChangeRejection::BadUrls));
         let urls = |count: usize| MemberChange::Add {
             peer_urls: (0..count).map(|n| format!("http://new{n}:1")).collect(),
             is_learner: false,
         };
         assert!(cluster.check(&urls(MAX_PEER_URLS)).is_ok());
-        assert_eq!(cluster.check(&urls(MAX_PEER_URLS + 1)), Err(ChangeRefusal::BadUrls));
+        assert_eq!(cluster.check(&urls(MAX_PEER_URLS + 1)), Err(ChangeRejection::BadUrls));
     }
 
     #[test]
-    fn duplicate_urls_and_ids_are_refused() {
+    fn duplicate_urls_and_ids_are_rejected() {
         let cluster = TestCluster::of(3, &[], &[]);
-        assert_eq!(cluster.check(&add("http://h2:1")), Err(ChangeRefusal::PeerUrlExists));
+        assert_eq!(cluster.check(&add("http://h2:1")), Err(ChangeRejection::PeerUrlExists));
         let id = member::added_member_id(&[NEW.to_owned()], 1_700_000_000);
         let removed = TestCluster::of(3, &[], &[])
             .with(Step::AddLearner { id, context: Default::default() })
             .with(Step::Remove(id));
-        assert_eq!(removed.check(&add(NEW)), Err(ChangeRefusal::MemberExists));
+        assert_eq!(removed.check(&add(NEW)), Err(ChangeRejection::MemberExists));
     }
 
     #[test]
     fn the_number_of_learners_is_limited() {
         let cluster = TestCluster::of(3, &[], &[]).with(TestCluster::learner(4));
-        assert_eq!(cluster.check(&add_learner(NEW)), Err(ChangeRefusal::TooManyLearners));
+        assert_eq!(cluster.check(&add_learner(NEW)), Err(ChangeRejection::TooManyLearners));
         let two = ChangePolicy { max_learners: 2, ..ChangePolicy::default() };
         assert!(cluster.check_by(&add_learner(NEW), two).is_ok());
         assert!(cluster.check(&add(NEW)).is_ok(), "a voter is no learner");
@@ -386,29 +387,29 @@ mod tests {
     fn a_second_voter_must_start_before_the_next_change() {
         assert!(TestCluster::of(1, &[], &[]).check(&add(NEW)).is_ok());
         let not_started = TestCluster::of(2, &[2], &[2]);
-        assert_eq!(not_started.check(&add(NEW)), Err(ChangeRefusal::NotEnoughStarted));
-        assert_eq!(not_started.check(&add_learner(NEW)), Err(ChangeRefusal::Unhealthy));
+        assert_eq!(not_started.check(&add(NEW)), Err(ChangeRejection::NotEnoughStarted));
+        assert_eq!(not_started.check(&add_learner(NEW)), Err(ChangeRejection::Unhealthy));
         assert!(not_started.check_by(&add(NEW), NOT_STRICT).is_ok());
     }
 
     #[test]
-    fn changes_that_endanger_the_majority_are_refused() {
+    fn changes_that_endanger_the_majority_are_rejected() {
         let one_disconnected = TestCluster::of(3, &[], &[3]);
-        assert_eq!(one_disconnected.check(&add(NEW)), Err(ChangeRefusal::Unhealthy));
+        assert_eq!(one_disconnected.check(&add(NEW)), Err(ChangeRejection::Unhealthy));
         let remove = |id| MemberChange::Remove(NodeId(id));
-        assert_eq!(one_disconnected.check(&remove(2)), Err(ChangeRefusal::Unhealthy));
+        assert_eq!(one_disconnected.check(&remove(2)), Err(ChangeRejection::Unhealthy));
         assert!(one_disconnected.check(&remove(3)).is_ok(), "the removal costs no connected vote");
         assert!(one_disconnected.check_by(&remove(2), NOT_STRICT).is_ok());
         let unstarted = TestCluster::of(3, &[2, 3], &[]);
-        assert_eq!(unstarted.check(&remove(1)), Err(ChangeRefusal::NotEnoughStarted));
+        assert_eq!(unstarted.check(&remove(1)), Err(ChangeRejection::NotEnoughStarted));
     }
 
     #[test]
     fn the_last_voter_cannot_be_removed() {
         let alone = TestCluster::of(1, &[], &[]).with(TestCluster::learner(2));
         for policy in [ChangePolicy::default(), NOT_STRICT] {
-            let refused = alone.check_by(&MemberChange::Remove(NodeId(1)), policy);
-            assert_eq!(refused, Err(ChangeRefusal::LastVoter));
+            let rejected = alone.check_by(&MemberChange::Remove(NodeId(1)), policy);
+            assert_eq!(rejected, Err(ChangeRejection::LastVoter));
         }
         assert!(alone.check(&MemberChange::Remove(NodeId(2))).is_ok(), "a learner may be removed");
     }
@@ -418,12 +419,12 @@ mod tests {
         let promote = |id| MemberChange::Promote(NodeId(id));
         let mut cluster = TestCluster::of(1, &[], &[]).with(TestCluster::learner(2));
         assert_eq!(cluster.check(&promote(2)), Ok((NodeId(2), Step::Promote(NodeId(2)))));
-        assert_eq!(cluster.check(&promote(1)), Err(ChangeRefusal::NotLearner));
-        assert_eq!(cluster.check(&promote(3)), Err(ChangeRefusal::MemberNotFound));
+        assert_eq!(cluster.check(&promote(1)), Err(ChangeRejection::NotLearner));
+        assert_eq!(cluster.check(&promote(3)), Err(ChangeRejection::MemberNotFound));
         cluster.matched = 89;
-        assert_eq!(cluster.check(&promote(2)), Err(ChangeRefusal::LearnerNotReady));
+        assert_eq!(cluster.check(&promote(2)), Err(ChangeRejection::LearnerNotReady));
         let unstarted = TestCluster::of(3, &[2, 3], &[]).with(TestCluster::learner(4));
-        assert_eq!(unstarted.check(&promote(4)), Err(ChangeRefusal::NotEnoughStarted));
+        assert_eq!(unstarted.check(&promote(4)), Err(ChangeRejection::NotEnoughStarted));
     }
 
     #[test]
@@ -433,8 +434,8 @@ mod tests {
             peer_urls: vec![url.to_owned()],
         };
         let cluster = TestCluster::of(3, &[], &[]);
-        assert_eq!(cluster.check(&update(9, NEW)), Err(ChangeRefusal::MemberNotFound));
-        assert_eq!(cluster.check(&update(2, "http://h3:1")), Err(ChangeRefusal::PeerUrlExists));
+        assert_eq!(cluster.check(&update(9, NEW)), Err(ChangeRejection::MemberNotFound));
+        assert_eq!(cluster.check(&update(2, "http://h3:1")), Err(ChangeRejection::PeerUrlExists));
         assert!(cluster.check(&update(2, "http://h2:1")).is_ok(), "a member may keep its own URL");
         let (_, step) = cluster.check(&update(2, NEW)).expect("the URL is free");
         let moved = cluster.with(step);

@@ -18,10 +18,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kv_statemachine::auth::{Caller, Need};
-use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Refusal, RoleName, Status, Step};
+use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
 use raft_net::grpc::{ChangeCall, ask_change};
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRefusal, Changed, HashFuture, HashRequest,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, HashFuture, HashRequest,
     LeaseFuture, LeaseReply, LeaseRequest, MemberChange, MemberService, MemberStatus,
 };
 
@@ -29,7 +29,7 @@ use super::change_rules::{self, Cluster};
 use super::client::Client;
 use super::corruption;
 use super::error::Error;
-use super::handle::{NodeHandle, RETRY_PAUSE};
+use super::handle::{NodeHandle, RETRY_BACKOFF};
 use super::observer::peers;
 use crate::driver::request::{NotDone, RequestError, Unknown};
 use crate::replica::CallError;
@@ -43,7 +43,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Members`] if it is refused, [`Error::ChangeUnknown`] if it may have been made; see
+    /// [`Error::Members`] if it is rejected, [`Error::ChangeUnknown`] if it may have been made; see
     /// [`Error`].
     pub async fn member_add<U: Into<String>>(
         &self,
@@ -54,7 +54,7 @@ impl Client {
         let Changed { member, members } =
             self.change(MemberChange::Add { peer_urls, is_learner }).await?;
         let added = members.iter().find(|other| other.id == member).cloned();
-        Ok((added.ok_or(Error::Members(ChangeRefusal::MemberNotFound))?, members))
+        Ok((added.ok_or(Error::Members(ChangeRejection::MemberNotFound))?, members))
     }
 
     /// Removes a member permanently. The member then stops by itself. Returns the members that are
@@ -113,13 +113,13 @@ impl Client {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
-                RequestError::NotDone(NotDone::Refused(Refusal::BadTransferTarget)) => {
+                RequestError::NotDone(NotDone::Rejected(Rejection::BadTransferTarget)) => {
                     Error::BadTransferee
                 }
-                RequestError::NotDone(NotDone::Refused(Refusal::NotLeader) | NotDone::NoLeader) => {
-                    Error::NotLeader
-                }
-                RequestError::NotDone(NotDone::Refused(Refusal::LeadershipLost)) => {
+                RequestError::NotDone(
+                    NotDone::Rejected(Rejection::NotLeader) | NotDone::NoLeader,
+                ) => Error::NotLeader,
+                RequestError::NotDone(NotDone::Rejected(Rejection::LeadershipLost)) => {
                     Error::LeaderChanged
                 }
                 RequestError::NotDone(NotDone::Stopping)
@@ -145,7 +145,7 @@ impl Client {
         self.authorize(&[Need::Root], &detail).await?;
         let changed = self.inner.handle.change(change).await;
         changed.map_err(|failure| match failure {
-            ChangeFailure::Refused(refusal) => Error::Members(refusal),
+            ChangeFailure::Rejected(rejection) => Error::Members(rejection),
             ChangeFailure::Unknown => Error::ChangeUnknown,
             ChangeFailure::NotMade if self.inner.replica.has_ended() => Error::Stopped,
             ChangeFailure::NotMade => Error::TimedOut,
@@ -162,7 +162,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             match self.send_to_leader(&change, left).await {
                 Err(ChangeFailure::NotMade)
                     if !self.replica.has_ended()
-                        && began.elapsed() + RETRY_PAUSE < self.timeout =>
+                        && began.elapsed() + RETRY_BACKOFF < self.timeout =>
                 {
                     self.wait_for_leader_change().await;
                 }
@@ -272,8 +272,8 @@ impl<R: Send + 'static> NodeHandle<R> {
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let checked = change_rules::check(change, &cluster, self.policy, now.as_secs());
-        if let Err(refusal) = &checked {
-            tracing::warn!(%change, %refusal, "change of members refused");
+        if let Err(rejection) = &checked {
+            tracing::warn!(%change, %rejection, "change of members rejected");
         }
         Ok(checked?)
     }
@@ -282,22 +282,22 @@ impl<R: Send + 'static> NodeHandle<R> {
 /// Converts the error of a proposal. Returns `Ok` if the change was already made.
 fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
-    let refusal = match error {
+    let rejection = match error {
         RequestError::Unknown(_) => return Err(ChangeFailure::Unknown),
-        RequestError::NotDone(NotDone::Refused(Refusal::InvalidChange(why))) => why,
+        RequestError::NotDone(NotDone::Rejected(Rejection::InvalidChange(why))) => why,
         RequestError::NotDone(_) => return Err(ChangeFailure::NotMade),
     };
-    Err(match refusal {
+    Err(match rejection {
         // The member already has these URLs.
         InvalidChange::Empty => return Ok(()),
         InvalidChange::AlreadyMember(_) | InvalidChange::IdUsed(_) | InvalidChange::NodeZero => {
-            ChangeRefusal::MemberExists.into()
+            ChangeRejection::MemberExists.into()
         }
-        InvalidChange::NotMember(_) => ChangeRefusal::MemberNotFound.into(),
+        InvalidChange::NotMember(_) => ChangeRejection::MemberNotFound.into(),
         InvalidChange::AlreadyVoter(_) | InvalidChange::NotVoter(_) => {
-            ChangeRefusal::NotLearner.into()
+            ChangeRejection::NotLearner.into()
         }
-        InvalidChange::NoVoters => ChangeRefusal::LastVoter.into(),
+        InvalidChange::NoVoters => ChangeRejection::LastVoter.into(),
         // Another change is in progress.
         InvalidChange::Joint | InvalidChange::NotJoint => ChangeFailure::NotMade,
         // Only `Step::SetStorage` returns this, which is not proposed here.

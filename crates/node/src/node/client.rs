@@ -39,7 +39,7 @@ use super::auth::{Identity, NodeAuth};
 use super::error::Error;
 use super::handle::{MemberRecords, NodeHandle};
 use super::leases::{LeaseCounts, Leases};
-use super::member::{self, Founder};
+use super::member::{self, InitialMember};
 use super::space::SpaceLimiter;
 use crate::replica::{ReplicaHandle, Trace};
 
@@ -163,7 +163,7 @@ pub(super) struct Inner {
     pub limits: ClientLimits,
     /// The maximum size of the state, in bytes.
     pub quota: Option<u64>,
-    /// Refuses writes while this node is short of disk space.
+    /// Rejects writes while this node is short of disk space.
     pub space: SpaceLimiter,
     /// Held while the state is defragmented.
     pub defragmenting: Arc<tokio::sync::Mutex<()>>,
@@ -375,8 +375,8 @@ impl Client {
     }
 
     /// Measures how much a write would read and write, if that may be much. A write that would
-    /// cost too much or have too large an answer is refused here. In the log it would be too late:
-    /// every replica would read as much just to refuse it.
+    /// cost too much or have too large an answer is rejected here. In the log it would be too late:
+    /// every replica would read as much just to reject it.
     async fn prepare_write(&self, operation: Operation) -> Result<PreparedOperation, Error> {
         self.authorize_write(&operation).await?;
         if !self.inner.reader.must_measure(&operation) {
@@ -436,9 +436,9 @@ impl Client {
         let outcome = self.inner.handle.write(codec::FORMAT, payload).await?.outcome;
         match outcome
             .map_err(Error::from)
-            .inspect_err(|error| self.record_refusal(&operation, error))?
+            .inspect_err(|error| self.record_rejection(&operation, error))?
         {
-            Response::TooLarge { revision } => Err(Error::AnswerTooLarge { revision }),
+            Response::TooLarge { revision } => Err(Error::ResponseTooLarge { revision }),
             response => Ok(response),
         }
     }
@@ -632,7 +632,7 @@ impl Client {
         // A disk error is reported by the next write. Here the whole size is returned instead.
         let in_use = self.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
         NodeStatus {
-            header: self.header_in(status.ballot.term),
+            header: self.header_in(status.hard_state.term),
             role: status.role,
             leader: status.leader,
             commit: status.commit,
@@ -763,14 +763,14 @@ impl MemberRecords for KvReader {
 fn members(view: &KvView, membership: &Membership) -> Result<Vec<MemberStatus>, Error> {
     let published = view.member_attributes();
     let published = published.map_err(|error| Error::Storage(error.to_string()))?;
-    let status = |(id, founder): (NodeId, Founder)| {
+    let status = |(id, initial_member): (NodeId, InitialMember)| {
         let attributes = published.iter().find(|(member, _)| *member == id);
         let (name, client_urls) = match attributes {
             Some((_, attributes)) => (attributes.name.clone(), attributes.client_urls.clone()),
-            None => (founder.name, Vec::new()),
+            None => (initial_member.name, Vec::new()),
         };
         let is_learner = membership.is_learner(id);
-        MemberStatus { id, name, peer_urls: founder.peer_urls, client_urls, is_learner }
+        MemberStatus { id, name, peer_urls: initial_member.peer_urls, client_urls, is_learner }
     };
     Ok(member::members(membership).into_iter().map(status).collect())
 }

@@ -30,9 +30,9 @@ use tokio::task::JoinSet;
 
 use super::builder::StartError;
 use super::client::Client;
+use super::directory::Owner;
 use super::error::Error;
-use super::folder::Owner;
-use super::handle::RETRY_PAUSE;
+use super::handle::RETRY_BACKOFF;
 use super::observer::peers;
 use crate::runtime::NodeRuntime;
 
@@ -162,7 +162,7 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
         if began.elapsed() > APPLY_TIMEOUT {
             return Err(Error::TimedOut);
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
     };
     // If this member has applied the entry but is at a lower revision, it has lost writes. It then
     // hashes what it has, and the hash differs.

@@ -2,7 +2,7 @@
 
 use kv_statemachine::auth::AuthError;
 use kv_statemachine::{KvError, ReadError};
-use raft_net::ChangeRefusal;
+use raft_net::ChangeRejection;
 
 use super::handle::lacks_leader;
 use crate::driver::request::{NotDone, RequestError, Unknown};
@@ -24,7 +24,7 @@ pub enum Error {
         "the write is done, in revision {revision}, but what it reads is too large for an answer: \
          read it by itself"
     )]
-    AnswerTooLarge {
+    ResponseTooLarge {
         /// The revision of the store after the write.
         revision: i64,
     },
@@ -50,9 +50,9 @@ pub enum Error {
     /// The node is stopping. A write may have been executed.
     #[error("etcdserver: server stopped")]
     Stopped,
-    /// The membership change was refused. Nothing was done.
+    /// The membership change was rejected. Nothing was done.
     #[error(transparent)]
-    Members(#[from] ChangeRefusal),
+    Members(#[from] ChangeRejection),
     /// The membership change may have been made, or may still be. Check the list of members before
     /// a retry.
     #[error("etcdserver: request timed out")]
@@ -84,7 +84,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The reason, if the caller or a change of users was refused.
+    /// The reason, if the caller or a change of users was rejected.
     pub fn auth(&self) -> Option<AuthError> {
         match self {
             Error::Request(KvError::Auth(error)) => Some(*error),
@@ -119,7 +119,7 @@ impl From<CallError> for Error {
             CallError::Request(error) => error,
         };
         match error {
-            RequestError::NotDone(NotDone::Refused(_)) => Error::TooManyRequests,
+            RequestError::NotDone(NotDone::Rejected(_)) => Error::TooManyRequests,
             RequestError::NotDone(NotDone::TooLarge) => Error::TooLarge,
             RequestError::NotDone(NotDone::NoLeader | NotDone::Replaced | NotDone::TimedOut)
             | RequestError::Unknown(Unknown::TimedOut | Unknown::SnapshotInstalled) => {

@@ -2,7 +2,7 @@
 //! module has the checks and log messages; the [driver](crate::driver) changes the membership.
 //!
 //! Operators often leave the flag in a unit file or a manifest. At a later start it would remove
-//! the members that were added since then. So a file in the data folder records that a new cluster
+//! the members that were added since then. So a file in the data directory records that a new cluster
 //! was made, and nothing is done while it exists. Only a start without the flag deletes the file.
 
 use std::fs;
@@ -25,14 +25,14 @@ use crate::runtime::NodeRuntime;
 /// The file that records that a new cluster was made.
 const DONE: &str = "new-cluster-forced";
 
-/// Refuses an empty data folder.
-pub fn check_folder(settings: &Settings, is_new: bool) -> Result<(), StartError> {
+/// Rejects an empty data directory.
+pub fn check_dir(settings: &Settings, is_new: bool) -> Result<(), StartError> {
     if !(is_new && settings.forces_new_cluster) {
         return Ok(());
     }
     Err(StartError::NotForced(format!(
         "--force-new-cluster makes a cluster of what a member has, and {} is empty: name the data \
-         folder of a member",
+         directory of a member",
         settings.data_dir.display()
     )))
 }
@@ -65,7 +65,7 @@ pub async fn begin(
     }
     let SnapshotMeta { position, membership } = found;
     if !membership.members.contains_key(&identity.node) {
-        // The driver refuses this with an error.
+        // The driver rejects this with an error.
         return Ok(true);
     }
     let is_other = |id| id != identity.node;
@@ -91,14 +91,14 @@ pub async fn begin(
         last_entry = %position,
         "a new cluster is made of this member alone. The other members are removed for good: \
          their data is not used any more, and they come back only as new members with empty \
-         folders. Lost is what they acknowledged and this member's log does not hold; kept is \
+         directories. Lost is what they acknowledged and this member's log does not hold; kept is \
          all that it holds, acknowledged or not"
     );
     Ok(true)
 }
 
 /// Records that a new cluster was made, and waits until the other members are removed. From then on
-/// they are refused if they return with their old data.
+/// they are rejected if they return with their old data.
 pub async fn finish<R: Send + 'static>(
     data_dir: &Path,
     node: &NodeHandle<R>,
@@ -114,7 +114,7 @@ fn record_done(data_dir: &Path) -> Result<(), StorageError> {
     let note = || {
         let files = OsFiles::new(data_dir)?;
         files.create(DONE)?.sync()?;
-        files.sync_folder("")
+        files.sync_dir("")
     };
     note().map_err(|error| failed("create", &data_dir.join(DONE), error))
 }
@@ -122,7 +122,7 @@ fn record_done(data_dir: &Path) -> Result<(), StorageError> {
 /// The names and ids of the members for which `is_listed` is true.
 fn list(membership: &Membership, is_listed: impl Fn(NodeId) -> bool) -> String {
     let members = member::members(membership).into_iter().filter(|(id, _)| is_listed(*id));
-    let members = members.map(|(id, founder)| member_label(id, &founder.name));
+    let members = members.map(|(id, initial_member)| member_label(id, &initial_member.name));
     members.collect::<Vec<_>>().join(", ")
 }
 

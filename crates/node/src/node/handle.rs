@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Refusal};
+use raft_core::{Membership, NodeId, Rejection};
 use raft_net::MemberStatus;
 use raft_net::grpc::{GrpcTransport, Options};
 use tokio::runtime::Handle;
@@ -17,7 +17,7 @@ use crate::driver::request::{NotDone, RequestError};
 use crate::replica::{CallError, ReplicaHandle};
 
 /// The longest pause before a retry while there is no leader.
-pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Sends writes, reads and membership changes to a running node.
 ///
@@ -95,7 +95,7 @@ impl<R: Send + 'static> NodeHandle<R> {
                 Err(error) if lacks_leader(error) => {
                     self.wait_for_leader_change().await;
                     left = self.timeout.saturating_sub(began.elapsed());
-                    if left < RETRY_PAUSE {
+                    if left < RETRY_BACKOFF {
                         return Err(error);
                     }
                 }
@@ -104,12 +104,12 @@ impl<R: Send + 'static> NodeHandle<R> {
         }
     }
 
-    /// Waits until the leader changes, for [`RETRY_PAUSE`] at most.
+    /// Waits until the leader changes, for [`RETRY_BACKOFF`] at most.
     pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.replica.leadership();
         tokio::select! {
             _ = leadership.changed() => {}
-            () = self.sleep(RETRY_PAUSE) => {}
+            () = self.sleep(RETRY_BACKOFF) => {}
         }
     }
 
@@ -127,8 +127,8 @@ pub fn lacks_leader(error: CallError) -> bool {
         why,
         NotDone::NoLeader
             | NotDone::Replaced
-            | NotDone::Refused(
-                Refusal::NotLeader | Refusal::LeadershipLost | Refusal::Transferring
+            | NotDone::Rejected(
+                Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
             )
     )
 }

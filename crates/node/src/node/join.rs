@@ -1,6 +1,6 @@
-//! Finds out which cluster a node with an empty data folder belongs to.
+//! Finds out which cluster a node with an empty data directory belongs to.
 //!
-//! The members that `--initial-cluster` names are called founders here, also if the node joins a
+//! The members that `--initial-cluster` names are called initial members here, also if the node joins a
 //! running cluster and they are the current members of that cluster.
 //!
 //! **Joining.** The cluster has computed the id of an added member. The new node asks the members
@@ -9,7 +9,7 @@
 //! It begins without a membership, and gets one with the log entries or the snapshot.
 //!
 //! **Founding.** A member that was added to a cluster needs `--initial-cluster-state existing`.
-//! Without it, the member would found another cluster and wait for the other founders forever. So a
+//! Without it, the member would found another cluster and wait for the other initial members forever. So a
 //! node asks them whether their cluster runs already: before it founds one, and again while it
 //! waits for a leader, since they may not have answered at first.
 
@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 
 use raft_core::{Index, NodeId, SnapshotMeta};
 use raft_net::grpc::{
-    ClusterMembers, DialError, LostDataFolder, Options, ask_about_lost_data_folder, ask_members,
+    ClusterMembers, DialError, LostDataDirectory, Options, ask_about_lost_data_directory,
+    ask_members,
 };
 use raft_net::{Identity, Peer, PeerAddress};
 use tokio::net::lookup_host;
@@ -28,8 +29,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::builder::{Settings, StartError};
-use super::folder::Owner;
-use super::member::Founder;
+use super::directory::Owner;
+use super::member::InitialMember;
 use super::observer::peers_of;
 use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
@@ -38,15 +39,16 @@ use crate::runtime::NodeRuntime;
 pub async fn find_own_id(
     runtime: &Handle,
     settings: &Settings,
-    own: &Founder,
+    own: &InitialMember,
 ) -> Result<(Owner, ClusterMembers), StartError> {
-    let mut answers = ask_founders(runtime, &settings.peer_options, &settings.founders, own);
+    let mut answers =
+        ask_initial_members(runtime, &settings.peer_options, &settings.initial_members, own);
     let mut failures = Vec::new();
     let mut mismatch = None;
     while let Some(answer) = answers.join_next().await {
         match answer {
             Ok((Ok(reported), _)) => {
-                match find_own(runtime, &reported, &settings.founders, own).await {
+                match find_own(runtime, &reported, &settings.initial_members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
                     // Another member may have applied more entries.
                     Err(why) => mismatch = Some(why),
@@ -71,16 +73,16 @@ pub async fn find_own_id(
     )))
 }
 
-/// Asks for the members of the cluster, at all addresses of the other founders at the same time.
-pub fn ask_founders(
+/// Asks for the members of the cluster, at all addresses of the other initial members at the same time.
+pub fn ask_initial_members(
     runtime: &Handle,
     options: &Options,
-    founders: &[Founder],
-    own: &Founder,
+    initial_members: &[InitialMember],
+    own: &InitialMember,
 ) -> JoinSet<(Result<ClusterMembers, DialError>, PeerAddress)> {
     let mut answers = JoinSet::new();
-    let others = founders.iter().filter(|founder| founder.name != own.name);
-    for url in others.flat_map(|founder| &founder.peer_urls) {
+    let others = initial_members.iter().filter(|initial_member| initial_member.name != own.name);
+    for url in others.flat_map(|initial_member| &initial_member.peer_urls) {
         // All URLs are valid: the settings were checked.
         let Ok(address) = url.parse::<PeerAddress>() else { continue };
         let options = options.clone();
@@ -95,15 +97,15 @@ pub fn ask_founders(
 async fn find_own(
     runtime: &Handle,
     reported: &ClusterMembers,
-    given: &[Founder],
-    own: &Founder,
+    given: &[InitialMember],
+    own: &InitialMember,
 ) -> Result<Owner, String> {
     let found = find_own_by(&ResolvedUrls::default(), reported, given, own);
     if found.is_ok() || reported.members.len() != given.len() {
         return found;
     }
     let known = reported.members.iter().flat_map(|member| &member.peer_urls);
-    let named = given.iter().flat_map(|founder| &founder.peer_urls);
+    let named = given.iter().flat_map(|initial_member| &initial_member.peer_urls);
     let urls = known.chain(named).cloned().collect();
     find_own_by(&ResolvedUrls::look_up(runtime, urls).await, reported, given, own)
 }
@@ -113,8 +115,8 @@ async fn find_own(
 fn find_own_by(
     resolved: &ResolvedUrls,
     reported: &ClusterMembers,
-    given: &[Founder],
-    own: &Founder,
+    given: &[InitialMember],
+    own: &InitialMember,
 ) -> Result<Owner, String> {
     if reported.members.is_empty() {
         return Err("the member that was asked knows no members: ask again later".to_owned());
@@ -133,7 +135,10 @@ fn find_own_by(
         ));
     }
     for member in &reported.members {
-        if !given.iter().any(|founder| resolved.are_same(&founder.peer_urls, &member.peer_urls)) {
+        if !given
+            .iter()
+            .any(|initial_member| resolved.are_same(&initial_member.peer_urls, &member.peer_urls))
+        {
             return Err(format!(
                 "PeerURLs: no match found for existing member ({:x}, {})",
                 member.id,
@@ -149,16 +154,16 @@ fn find_own_by(
     Ok(Owner { node: node.id, cluster: reported.cluster, bootstrap: SnapshotMeta::default() })
 }
 
-/// The pause between two checks while a founder waits for a leader.
+/// The pause between two checks while an initial member waits for a leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Checks that a node can found its cluster: the founders' list has its advertised addresses, and
-/// no other founder belongs to a running cluster. `founding` has the ids of the new cluster and of
+/// Checks that a node can found its cluster: the initial members' list has its advertised addresses, and
+/// no other initial member belongs to a running cluster. `founding` has the ids of the new cluster and of
 /// this node in it.
-pub async fn check_founding(
+pub async fn check_bootstrap(
     runtime: &Handle,
     settings: &Settings,
-    own: &Founder,
+    own: &InitialMember,
     founding: &Owner,
 ) -> Result<(), StartError> {
     if settings.joins {
@@ -182,17 +187,17 @@ pub async fn check_founding(
         return Ok(());
     }
     let options = &settings.peer_options;
-    check_no_running_cluster(runtime, options, &settings.founders, own, founding).await
+    check_no_running_cluster(runtime, options, &settings.initial_members, own, founding).await
 }
 
 async fn check_no_running_cluster(
     runtime: &Handle,
     options: &Options,
-    founders: &[Founder],
-    own: &Founder,
+    initial_members: &[InitialMember],
+    own: &InitialMember,
     founding: &Owner,
 ) -> Result<(), StartError> {
-    let mut answers = ask_founders(runtime, options, founders, own);
+    let mut answers = ask_initial_members(runtime, options, initial_members, own);
     while let Some(answer) = answers.join_next().await {
         if let Ok((Ok(reported), address)) = answer
             && let Some(first) = steps_before_joining(&reported, own, founding)
@@ -216,11 +221,11 @@ async fn check_no_running_cluster(
 /// be the cluster that this node would found, if the node was removed and added again under a new
 /// id.
 ///
-/// `None` if the cluster is not running yet, if it knows this node as one of its founders, or if it
+/// `None` if the cluster is not running yet, if it knows this node as one of its initial members, or if it
 /// has removed this node.
 fn steps_before_joining(
     reported: &ClusterMembers,
-    own: &Founder,
+    own: &InitialMember,
     founding: &Owner,
 ) -> Option<String> {
     if !reported.has_committed {
@@ -243,8 +248,8 @@ fn steps_before_joining(
 pub async fn watch_for_other_cluster<R: Send + 'static>(
     replica: ReplicaHandle<R>,
     options: Options,
-    founders: Vec<Founder>,
-    own: Founder,
+    initial_members: Vec<InitialMember>,
+    own: InitialMember,
     founding: Owner,
 ) {
     let runtime = Handle::current();
@@ -254,27 +259,27 @@ pub async fn watch_for_other_cluster<R: Send + 'static>(
             return;
         }
         if let Err(error) =
-            check_no_running_cluster(&runtime, &options, &founders, &own, &founding).await
+            check_no_running_cluster(&runtime, &options, &initial_members, &own, &founding).await
         {
             tracing::error!(%error, "this member waits in vain");
         }
     }
 }
 
-/// Whether the data folder can be cleared, because this node should join a running cluster. The
-/// caller has checked that the folder has no log entries. It belongs to a cluster that was never
+/// Whether the data directory can be cleared, because this node should join a running cluster. The
+/// caller has checked that the directory has no log entries. It belongs to a cluster that was never
 /// founded, because this node was started without the flag to join, or to a member that was
 /// removed.
-pub async fn is_folder_abandoned(
+pub async fn is_dir_abandoned(
     runtime: &NodeRuntime,
     settings: &Settings,
-    own: &Founder,
+    own: &InitialMember,
     identity: &Identity,
 ) -> bool {
     if !settings.joins {
         return false;
     }
-    // Without an answer, the cluster of the folder may still be founded.
+    // Without an answer, the cluster of the directory may still be founded.
     let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own).await else {
         return false;
     };
@@ -283,18 +288,18 @@ pub async fn is_folder_abandoned(
         return false;
     }
     // The member that answered may be behind and report an earlier member at this URL. Then the
-    // folder may hold the vote of a new member that still waits for its first entries. So it is
+    // directory may hold the vote of a new member that still waits for its first entries. So it is
     // cleared only if a peer knows that its member was removed.
     if joined.cluster == identity.cluster {
         let answers = ask_peers(runtime, settings, identity, peers_of(&reported.members)).await;
-        if !answers.iter().any(|(_, folder)| folder.is_removed) {
+        if !answers.iter().any(|(_, directory)| directory.is_removed) {
             return false;
         }
     }
     tracing::warn!(
         data_dir = %settings.data_dir.display(),
         cluster = format!("{:x}", joined.cluster),
-        "the data folder holds no data, and belongs to a cluster that never came about or to a \
+        "the data directory holds no data, and belongs to a cluster that never came about or to a \
          member that was removed; it is cleared, and this member joins the cluster that runs"
     );
     true
@@ -303,8 +308,8 @@ pub async fn is_folder_abandoned(
 /// How long to wait for the answer of a peer about this node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Refuses to start a node with an empty data folder if a peer knows it from before (docs/rules.md,
-/// rule 13) or knows that it was removed. Peers that cannot be reached would refuse it later.
+/// Refuses to start a node with an empty data directory if a peer knows it from before (docs/rules.md,
+/// rule 13) or knows that it was removed. Peers that cannot be reached would reject it later.
 pub async fn check_unknown_to_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -314,40 +319,40 @@ pub async fn check_unknown_to_peers(
     if settings.transport.is_some() {
         return Ok(());
     }
-    for (answered_by, LostDataFolder { storage_id, is_removed, .. }) in
+    for (responder, LostDataDirectory { storage_id, is_removed, .. }) in
         ask_peers(runtime, settings, identity, others).await
     {
         if is_removed {
-            let (member, answered_by) = (identity.node.0, answered_by.0);
-            return Err(StartError::Removed { member, answered_by });
+            let (member, responder) = (identity.node.0, responder.0);
+            return Err(StartError::Removed { member, responder });
         }
         if let Some(recorded) = storage_id {
             return Err(StartError::WasThereBefore {
                 member: identity.node,
                 recorded,
-                folder: settings.data_dir.display().to_string(),
-                answered_by,
+                directory: settings.data_dir.display().to_string(),
+                responder,
             });
         }
     }
     Ok(())
 }
 
-/// Asks other members whether this one had another data folder before, and whether it was removed.
+/// Asks other members whether this one had another data directory before, and whether it was removed.
 /// Members that cannot be reached are left out.
 pub async fn ask_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
-) -> Vec<(NodeId, LostDataFolder)> {
+) -> Vec<(NodeId, LostDataDirectory)> {
     let mut answers = JoinSet::new();
     for Peer { id, addresses, .. } in others.into_iter().filter(|peer| peer.id != identity.node) {
         let (identity, options) = (*identity, settings.peer_options.clone());
         let asking = async move {
             let answer = timeout(
                 ANSWER_TIMEOUT,
-                ask_about_lost_data_folder(&identity, &options, id, &addresses),
+                ask_about_lost_data_directory(&identity, &options, id, &addresses),
             )
             .await;
             Some((id, answer.ok()?.ok()?))
@@ -417,8 +422,8 @@ mod tests {
 
     use super::*;
 
-    fn founder(name: &str, url: &str) -> Founder {
-        Founder { name: name.to_owned(), peer_urls: vec![url.to_owned()] }
+    fn initial_member(name: &str, url: &str) -> InitialMember {
+        InitialMember { name: name.to_owned(), peer_urls: vec![url.to_owned()] }
     }
 
     /// Cluster 77 with members 1, 2 and so on at these URLs.
@@ -431,11 +436,11 @@ mod tests {
             is_learner: false,
         };
         let members = (1..).zip(urls).map(member).collect();
-        ClusterMembers { cluster: 77, answered_by: NodeId(1), has_committed: true, members }
+        ClusterMembers { cluster: 77, responder: NodeId(1), has_committed: true, members }
     }
 
     fn found(urls: &[&str]) -> Result<Owner, String> {
-        let given = [founder("a", "http://a:1"), founder("b", "http://b:1")];
+        let given = [initial_member("a", "http://a:1"), initial_member("b", "http://b:1")];
         find_own_by(&ResolvedUrls::default(), &reported(urls), &given, &given[0])
     }
 
@@ -447,19 +452,19 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_name_other_members_are_refused() {
+    fn flags_that_name_other_members_are_rejected() {
         for (urls, why) in [
             (&["http://b:1"][..], "member count is unequal"),
             (&["http://b:1", "http://c:1"], "no match found for existing member (2, http://c:1)"),
         ] {
-            let refused = found(urls).expect_err(why);
-            assert!(refused.contains(why), "{refused}");
+            let rejected = found(urls).expect_err(why);
+            assert!(rejected.contains(why), "{rejected}");
         }
     }
 
     #[test]
-    fn a_founder_detects_a_running_cluster() {
-        let own = founder("a", "http://a:1");
+    fn an_initial_member_detects_a_running_cluster() {
+        let own = initial_member("a", "http://a:1");
         let founding = |node, cluster| Owner {
             node: NodeId(node),
             cluster,
@@ -469,7 +474,7 @@ mod tests {
             (reported(&["http://b:1", "http://a:1"]), reported(&["http://b:1"]));
         for (reported, founding, steps) in [
             (&with_own, founding(2, 77), None),
-            // This node was added at the address of a founder that was removed.
+            // This node was added at the address of an initial member that was removed.
             (&with_own, founding(5, 77), Some("")),
             (&with_own, founding(5, 78), Some("")),
             (&without_own, founding(5, 77), None),

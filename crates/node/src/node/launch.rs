@@ -2,7 +2,7 @@
 //! that the caller defines.
 //!
 //! ```text
-//!   open   identify the data folder, ask the peers, open log and snapshots
+//!   open   identify the data directory, ask the peers, open log and snapshots
 //!          (the caller opens the state)
 //!   run    start the replica, connect it to its peers, serve them
 //! ```
@@ -27,11 +27,11 @@ use tokio::runtime::Handle;
 
 use super::builder::{LogLocation, Settings, StartError};
 use super::changes::NodeMemberService;
-use super::folder::Owner;
+use super::directory::Owner;
 use super::handle::{MemberRecords, NodeHandle};
-use super::member::Founder;
+use super::member::InitialMember;
 use super::observer::{NodeObserver, peers, peers_of};
-use super::{backup, folder, force_new_cluster, join, member};
+use super::{backup, directory, force_new_cluster, join, member};
 use crate::driver::recovery::{Stores, install_newest_snapshot};
 use crate::driver::{DriverConfig, Found};
 use crate::replica::{Ending, Replica};
@@ -48,12 +48,12 @@ pub struct Opened {
     pub settings: Settings,
     pub runtime: NodeRuntime,
     pub owner: Owner,
-    /// A random number, from which a new folder gets its id.
+    /// A random number, from which a new directory gets its id.
     pub seed: u64,
-    /// This node's name and URLs in the list of founders.
-    own: Founder,
+    /// This node's name and URLs in the list of initial members.
+    own: InitialMember,
     identity: Identity,
-    /// The id of the log's folder; `None` for a log store that the embedding program supplied.
+    /// The id of the log's directory; `None` for a log store that the embedding program supplied.
     storage_id: Option<u64>,
     sockets: PeerSockets,
     log: Box<dyn LogStore>,
@@ -71,14 +71,14 @@ pub struct StateFound {
     pub keys: Option<u64>,
 }
 
-/// Identifies the data folder, asks the peers about this node, and opens log and snapshots.
+/// Identifies the data directory, asks the peers about this node, and opens log and snapshots.
 pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened, StartError> {
-    let mut own = settings.find_own_founder()?;
+    let mut own = settings.find_own_initial_member()?;
     settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = settings.is_new()?;
-    force_new_cluster::check_folder(&settings, is_new)?;
+    force_new_cluster::check_dir(&settings, is_new)?;
     let (owner, others) = match is_new && settings.joins {
         true => {
             let (owner, reported) = join::find_own_id(&runtime.handle(), &settings, &own).await?;
@@ -95,19 +95,19 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
     let sockets = PeerSockets::bind(&settings)?;
     if is_new {
         let handle = runtime.handle();
-        let (founding_check, peer_check) = tokio::join!(
-            join::check_founding(&handle, &settings, &own, &owner),
+        let (bootstrap_check, peer_check) = tokio::join!(
+            join::check_bootstrap(&handle, &settings, &own, &owner),
             join::check_unknown_to_peers(&runtime, &settings, &identity, others)
         );
-        founding_check.and(peer_check)?;
+        bootstrap_check.and(peer_check)?;
     }
 
     let location = std::mem::take(&mut settings.log);
     let is_in_memory = matches!(location, LogLocation::Memory);
     let (log, storage_id) = match location {
-        LogLocation::Folder => {
+        LogLocation::Directory => {
             let (data_dir, owner) = (settings.data_dir.clone(), owner.clone());
-            let open = move || folder::open_log(&data_dir, &owner, seed);
+            let open = move || directory::open_log(&data_dir, &owner, seed);
             let (log, storage_id) = runtime.blocking(open).await?;
             (log, Some(storage_id))
         }
@@ -117,30 +117,30 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
         }
         LogLocation::Custom(log) => (log, None),
     };
-    if storage_id.is_some() && folder::is_just_restored(&settings.data_dir)? {
+    if storage_id.is_some() && directory::is_just_restored(&settings.data_dir)? {
         backup::check_members(&settings, log.recovered().log.membership(), identity.node)?;
-        folder::use_restored(&settings.data_dir)?;
+        directory::use_restored(&settings.data_dir)?;
     }
     let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
     let first_membership = log.recovered().log.membership();
     if is_unused
-        && !settings.stores_founder_names
+        && !settings.stores_initial_member_names
         && first_membership.members.contains_key(&owner.node)
     {
-        // Discovery runs only for an empty folder. Its result is needed until there is a cluster.
-        let named = |(id, Founder { peer_urls, .. }): (NodeId, Founder)| {
+        // Discovery runs only for an empty directory. Its result is needed until there is a cluster.
+        let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
             let name = if id == owner.node { own.name.clone() } else { peer_urls.join(",") };
-            Founder { name, peer_urls }
+            InitialMember { name, peer_urls }
         };
-        settings.founders = member::members(first_membership).into_iter().map(named).collect();
-        own = settings.find_own_founder()?;
+        settings.initial_members =
+            member::members(first_membership).into_iter().map(named).collect();
+        own = settings.find_own_initial_member()?;
     }
-    if is_unused && !is_new && join::is_folder_abandoned(&runtime, &settings, &own, &identity).await
-    {
-        // The folder has no entries, and belongs to a cluster that was never founded or to a
+    if is_unused && !is_new && join::is_dir_abandoned(&runtime, &settings, &own, &identity).await {
+        // The directory has no entries, and belongs to a cluster that was never founded or to a
         // removed member. Clear it, and begin again as a new member.
         drop((log, sockets));
-        folder::clear(&settings.data_dir)?;
+        directory::clear(&settings.data_dir)?;
         return Box::pin(open(settings, runtime)).await;
     }
     // A log store that the embedding program supplied has no id, so the id of the member takes its
@@ -151,7 +151,7 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
         None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(SimFiles::new(seed)))?),
         None => {
             let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
-            runtime.blocking(move || folder::open_snapshots(&data_dir, reserve)).await?
+            runtime.blocking(move || directory::open_snapshots(&data_dir, reserve)).await?
         }
     };
     Ok(Opened {
@@ -260,9 +260,14 @@ impl Opened {
                     NodeMemberService(Arc::downgrade(&handle)),
                     &runtime.handle(),
                 )?;
-                let (options, founders) = (settings.peer_options, settings.founders);
-                let watching =
-                    join::watch_for_other_cluster(replica.handle(), options, founders, own, owner);
+                let (options, initial_members) = (settings.peer_options, settings.initial_members);
+                let watching = join::watch_for_other_cluster(
+                    replica.handle(),
+                    options,
+                    initial_members,
+                    own,
+                    owner,
+                );
                 runtime.handle().spawn(watching);
             }
             Ok((handle, net))
@@ -366,12 +371,12 @@ impl Net {
     }
 }
 
-/// The node and cluster that the data folder belongs to. For a new folder they are computed from
+/// The node and cluster that the data directory belongs to. For a new directory they are computed from
 /// the settings.
-fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
-    let founding = founding_owner(settings, own)?;
+fn identify_owner(settings: &Settings, own: &InitialMember) -> Result<Owner, StartError> {
+    let founding = bootstrap_owner(settings, own)?;
     let found = match settings.log {
-        LogLocation::Folder => folder::identify(&settings.data_dir)?,
+        LogLocation::Directory => directory::identify(&settings.data_dir)?,
         LogLocation::Memory | LogLocation::Custom(_) => None,
     };
     Ok(match found {
@@ -381,10 +386,10 @@ fn identify_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartErro
 }
 
 /// The ids and the members of a new cluster with these settings.
-pub fn founding_owner(settings: &Settings, own: &Founder) -> Result<Owner, StartError> {
+pub fn bootstrap_owner(settings: &Settings, own: &InitialMember) -> Result<Owner, StartError> {
     let bootstrap = settings.bootstrap();
     let ids = bootstrap.membership.members.keys().copied();
-    if bootstrap.membership.members.len() != settings.founders.len() {
+    if bootstrap.membership.members.len() != settings.initial_members.len() {
         let text = "two members of the initial cluster have the same peer URLs";
         return Err(StartError::Config(text.to_owned()));
     }
@@ -485,7 +490,7 @@ pub fn random() -> Result<u64, StartError> {
 const BACKLOG: u32 = 128;
 
 /// Sockets that are bound to the addresses for peers. They do not listen until the node can answer,
-/// so peers that connect are refused and know that the node is down. Otherwise they would wait for
+/// so peers that connect are rejected and know that the node is down. Otherwise they would wait for
 /// a restarting leader before they elect another one.
 pub struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
 
@@ -495,7 +500,7 @@ impl PeerSockets {
         if settings.transport.is_some() {
             return Ok(PeerSockets(Vec::new()));
         }
-        if settings.listen_peer.is_empty() && settings.founders.len() > 1 {
+        if settings.listen_peer.is_empty() && settings.initial_members.len() > 1 {
             let text = "a node with peers needs an address to listen for them";
             return Err(StartError::Config(text.to_owned()));
         }

@@ -31,7 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{Client, Inner, Permit};
 use super::error::Error;
-use super::handle::RETRY_PAUSE;
+use super::handle::RETRY_BACKOFF;
 
 /// How many messages about leases may be on the way to the leader at a time. Requests that arrive
 /// meanwhile share the next message.
@@ -264,7 +264,7 @@ impl Client {
                     return Ok(Some(LeaseTime { ttl, remaining }));
                 }
                 _ if inner.replica.has_ended() => return Err(Error::Stopped),
-                _ if began.elapsed() + RETRY_PAUSE >= inner.limits.timeout => {
+                _ if began.elapsed() + RETRY_BACKOFF >= inner.limits.timeout => {
                     return Err(Error::TimedOut);
                 }
                 _ => inner.handle.wait_for_leader_change().await,
@@ -407,7 +407,11 @@ async fn keep_time(client: Client) {
             Some(term) => {
                 let keeper = inner.leases.keeper.lock().await;
                 // The keeper begins when the first entry of the term is applied.
-                if keeper.has_begun(term) { keeper.pause(inner.leases.now()) } else { RETRY_PAUSE }
+                if keeper.has_begun(term) {
+                    keeper.pause(inner.leases.now())
+                } else {
+                    RETRY_BACKOFF
+                }
             }
         };
         // When the leadership changes, the keeper must run again without waiting for the proposals.
@@ -563,7 +567,7 @@ async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewe
         let left = ttl.saturating_sub(renewed.elapsed());
         tokio::time::sleep((ttl / 3).min(left / 2)).await;
         let left = ttl.saturating_sub(renewed.elapsed());
-        if left < RETRY_PAUSE {
+        if left < RETRY_BACKOFF {
             return;
         }
         let asked = Instant::now();
@@ -591,8 +595,8 @@ mod tests {
 
     #[tokio::test]
     async fn leases_expire_while_all_threads_for_reads_are_busy() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let node = Node::builder().data_dir(folder.path()).state_in_memory().start().await;
+        let directory = tempfile::tempdir().expect("a directory");
+        let node = Node::builder().data_dir(directory.path()).state_in_memory().start().await;
         let node = node.expect("the node starts");
         let client = node.client();
         client.ready().await.expect("a single node leads at once");

@@ -12,12 +12,12 @@ use sha1::{Digest, Sha1};
 
 /// The name and the peer URLs of a member.
 ///
-/// Founders are the members that `--initial-cluster` or
-/// [`NodeBuilder::founder`](crate::NodeBuilder::founder) names. Together they found a new cluster.
+/// Initial members are the members that `--initial-cluster` or
+/// [`NodeBuilder::initial_member`](crate::NodeBuilder::initial_member) names. Together they found a new cluster.
 /// For a node that joins a running cluster, they are the current members of that cluster. Members
 /// that were added later are described by this type too.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founder {
+pub struct InitialMember {
     /// Its name, unique in the cluster.
     pub name: String,
     /// The URLs at which its peers reach it.
@@ -55,7 +55,7 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
 
 /// The id of a cluster that begins with restored data. `founded` is the id that it would have
 /// without data. Raft assumes that all members begin with the same state, and never compares them.
-/// With this id, members with different states refuse each other.
+/// With this id, members with different states reject each other.
 pub fn restored_cluster_id(founded: u64, state: StateHash) -> u64 {
     first_bytes([&founded.to_be_bytes()[..], &state.0.to_be_bytes()].into_iter())
 }
@@ -68,35 +68,35 @@ fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
     u64::from_be_bytes(*first)
 }
 
-/// The initial membership of a new cluster, equal on all its founders.
-pub fn bootstrap(founders: &[Founder], token: &str) -> SnapshotMeta {
-    let members = founders.iter().map(|founder| {
-        let member = Member { storage_id: None, context: encode(founder) };
-        (member_id(&founder.peer_urls, token), member)
+/// The initial membership of a new cluster, equal on all its initial members.
+pub fn bootstrap(initial_members: &[InitialMember], token: &str) -> SnapshotMeta {
+    let members = initial_members.iter().map(|initial_member| {
+        let member = Member { storage_id: None, context: encode(initial_member) };
+        (member_id(&initial_member.peer_urls, token), member)
     });
     SnapshotMeta::bootstrap(Membership::new(members))
 }
 
 /// All members of a membership, decoded.
-pub fn members(membership: &Membership) -> BTreeMap<NodeId, Founder> {
+pub fn members(membership: &Membership) -> BTreeMap<NodeId, InitialMember> {
     membership.members.iter().map(|(id, member)| (*id, decode(&member.context))).collect()
 }
 
 /// Encodes the name and the URLs for the context of a member ([`Member::context`]), one a line.
 /// None of them contains a line break.
-pub fn encode(founder: &Founder) -> Bytes {
-    let mut urls = founder.peer_urls.clone();
+pub fn encode(initial_member: &InitialMember) -> Bytes {
+    let mut urls = initial_member.peer_urls.clone();
     urls.sort();
-    let mut lines = vec![founder.name.clone()];
+    let mut lines = vec![initial_member.name.clone()];
     lines.append(&mut urls);
     lines.join("\n").into()
 }
 
-fn decode(context: &[u8]) -> Founder {
+fn decode(context: &[u8]) -> InitialMember {
     let text = String::from_utf8_lossy(context);
     let mut lines = text.lines().map(str::to_owned);
     let name = lines.next().unwrap_or_default();
-    Founder { name, peer_urls: lines.collect() }
+    InitialMember { name, peer_urls: lines.collect() }
 }
 
 #[cfg(test)]
@@ -125,10 +125,10 @@ mod tests {
 
     #[test]
     fn members_are_decoded_as_they_were_encoded() {
-        let founder =
-            Founder { name: "n1".to_owned(), peer_urls: urls(&["http://a:1", "http://b:2"]) };
-        let meta = bootstrap(std::slice::from_ref(&founder), "t");
-        let id = member_id(&founder.peer_urls, "t");
-        assert_eq!(members(&meta.membership), BTreeMap::from([(id, founder)]));
+        let initial_member =
+            InitialMember { name: "n1".to_owned(), peer_urls: urls(&["http://a:1", "http://b:2"]) };
+        let meta = bootstrap(std::slice::from_ref(&initial_member), "t");
+        let id = member_id(&initial_member.peer_urls, "t");
+        assert_eq!(members(&meta.membership), BTreeMap::from([(id, initial_member)]));
     }
 }

@@ -1,4 +1,4 @@
-//! A node: a [`Replica`](crate::replica::Replica) with its data folder, its peers and its
+//! A node: a [`Replica`](crate::replica::Replica) with its data directory, its peers and its
 //! clients. A [`NodeBuilder`] starts it.
 //!
 //! [`Node`] replicates the key-value store and is used through a [`Client`]. [`ReplicatedNode`]
@@ -15,8 +15,8 @@ mod changes;
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server limits reads"))]
 mod client;
 mod corruption;
+mod directory;
 mod error;
-mod folder;
 mod force_new_cluster;
 mod handle;
 mod join;
@@ -68,9 +68,9 @@ pub use kv_statemachine::background::AutoCompaction;
 pub use kv_statemachine::{Alarm, AlarmKind};
 pub use leases::{HeldLease, LeaseCounts, LeaseTime};
 pub use locks::{ElectionObserver, HeldLock};
-pub use member::{Founder, cluster_id, member_id};
+pub use member::{InitialMember, cluster_id, member_id};
 pub use raft_net::socket::ListenAddress;
-pub use raft_net::{ChangeRefusal, MemberChange, MemberStatus};
+pub use raft_net::{ChangeRejection, MemberChange, MemberStatus};
 pub use replicated::{Replicated, ReplicatedNode, ReplicationError};
 pub use space::{DiskReserve, DiskSpaceSource};
 pub use versions::FormatVersions;
@@ -86,7 +86,7 @@ pub(crate) use locks::{LockKey, keys_below};
 pub(crate) use watch::{NodeWatchStream, StreamItem};
 
 use builder::{LogLocation, Settings};
-use folder::Owner;
+use directory::Owner;
 use launch::{RunningNode, StateFound};
 use leases::Leases;
 use space::{Ballast, Disk, SpaceLimiter, SpaceMonitor};
@@ -108,7 +108,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 /// ```
 ///
 /// A node that is dropped ends immediately, as in a crash; no acknowledged write is lost.
-/// [`Node::stop`] first transfers the leadership and makes the state durable. The data folder is
+/// [`Node::stop`] first transfers the leadership and makes the state durable. The data directory is
 /// free when the node has ended and its clients are dropped. A process should exit only after that.
 pub struct Node {
     client: Client,
@@ -248,28 +248,28 @@ async fn start(builder: NodeBuilder) -> Result<Node, StartError> {
 /// Refuses to start with an empty store where etcd has the data of this member. If the members
 /// of a cluster were replaced in this way, one by one, all data would be lost.
 fn check_no_etcd_data(common: &Settings, kv_settings: &KvSettings) -> Result<(), StartError> {
-    let is_new =
-        matches!(common.log, LogLocation::Folder) && folder::identify(&common.data_dir)?.is_none();
+    let is_new = matches!(common.log, LogLocation::Directory)
+        && directory::identify(&common.data_dir)?.is_none();
     if !is_new {
         return Ok(());
     }
     // A member that joins a cluster gets its data from the other members.
     let etcd_data_dir = kv_settings.etcd_data_dir.as_ref().filter(|_| !common.joins);
     for data_dir in [&common.data_dir].into_iter().chain(etcd_data_dir) {
-        if folder::has_etcd_data(data_dir)? {
-            return Err(StartError::EtcdData { folder: data_dir.display().to_string() });
+        if directory::has_etcd_data(data_dir)? {
+            return Err(StartError::EtcdData { directory: data_dir.display().to_string() });
         }
     }
     Ok(())
 }
 
-/// Returns the disk that the data folder is on. If it is nearly full, frees space on it. `None` if
-/// the log is not in the data folder.
+/// Returns the disk that the data directory is on. If it is nearly full, frees space on it. `None` if
+/// the log is not in the data directory.
 fn prepare_disk(common: &Settings, kv_settings: &KvSettings) -> Option<Disk> {
     let (data_dir, reserve) = (&common.data_dir, common.disk_reserve);
     let source = match (&kv_settings.disk_space_source, &common.log) {
         (Some(source), _) => Arc::clone(source),
-        (None, LogLocation::Folder) => Arc::new(folder::disk_space(data_dir, reserve)),
+        (None, LogLocation::Directory) => Arc::new(directory::disk_space(data_dir, reserve)),
         (None, LogLocation::Memory | LogLocation::Custom(_)) => return None,
     };
     let mut disk = Disk::new(reserve, source, Ballast::new(data_dir));
@@ -287,7 +287,7 @@ fn open_state(
     let spaces = &KvStateMachine::SPACES;
     #[cfg(feature = "rocksdb")]
     if !in_memory {
-        return folder::open_state(data_dir, owner, seed, spaces);
+        return directory::open_state(data_dir, owner, seed, spaces);
     }
     // Without RocksDB these are not used.
     let _ = (data_dir, owner, seed, in_memory);

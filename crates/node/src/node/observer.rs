@@ -112,7 +112,7 @@ impl Observer for NodeObserver {
                 let from = from.map(|from| format!("{from:x}"));
                 tracing::debug!(from, ?reason, "input ignored");
             }
-            Notice::PeerRefused { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
+            Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
             Notice::SnapshotTaken(meta) => {
                 tracing::info!(position = %meta.position, "snapshot taken");
             }
@@ -153,11 +153,11 @@ impl Observer for NodeObserver {
 /// version that knows more kinds of addresses may have added them.
 pub fn peers(membership: &Membership) -> Vec<Peer> {
     let found = member::members(membership);
-    let peer = |(id, founder): (NodeId, member::Founder)| {
+    let peer = |(id, initial_member): (NodeId, member::InitialMember)| {
         let addresses: Vec<PeerAddress> =
-            founder.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
+            initial_member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         let storage_id = membership.members.get(&id).and_then(|member| member.storage_id);
-        Peer { id, name: founder.name, addresses, storage_id }
+        Peer { id, name: initial_member.name, addresses, storage_id }
     };
     found.into_iter().map(peer).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   member   5        4        5      each member tells its own in the handshake
-//!   cluster  ╰─────── 4 ───────╯      the lowest; newer commands are refused
+//!   cluster  ╰─────── 4 ───────╯      the lowest; newer commands are rejected
 //!   data              3               the newest of all commands that were applied
 //! ```
 //!
@@ -47,7 +47,7 @@ impl Client {
         Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
     }
 
-    /// Refuses a command that some member could not apply.
+    /// Rejects a command that some member could not apply.
     pub(super) fn check_format_version(&self, operation: &Operation) -> Result<(), Error> {
         let needed = operation.format_version();
         // Most commands are older than all releases that can connect.

@@ -165,7 +165,7 @@ impl<R> Shared<R> {
         limits: &DriverLimits,
         observer: Arc<dyn Observer>,
     ) -> Shared<R> {
-        let Status { role, ballot, leader, .. } = raft_worker.status();
+        let Status { role, hard_state, leader, .. } = raft_worker.status();
         let inboxes = Inboxes { raft: RaftInbox::at_start(), ..Inboxes::default() };
         Shared {
             clock,
@@ -174,7 +174,7 @@ impl<R> Shared<R> {
             raft_buffers: Mutex::new(Buffers::new()),
             calls: Mutex::new(Some(PendingCalls::new(limits))),
             last_call: AtomicU64::new(0),
-            leadership: watch::Sender::new(Leadership { role, term: ballot.term, leader }),
+            leadership: watch::Sender::new(Leadership { role, term: hard_state.term, leader }),
             stop_reason: OnceLock::new(),
             panicked: OnceLock::new(),
             threads: Default::default(),

@@ -50,9 +50,9 @@ fn invalid_flags_are_reported_in_one_line() {
 
 #[tokio::test]
 async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = {
-        let mut node = Running::node(folder.path(), &[]);
+        let mut node = Running::node(directory.path(), &[]);
         node.ready().await;
         let mut kv =
             KvClient::connect(format!("http://{}", node.client())).await.expect("it serves");
@@ -62,7 +62,7 @@ async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
         assert!(!node.listens().await);
         node.ip
     };
-    assert!(folder.path().join("n1.balsa").is_dir(), "its folder has its name");
+    assert!(directory.path().join("n1.balsa").is_dir(), "its directory has its name");
     // Start it again with the same address and data.
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -70,7 +70,7 @@ async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
         .args(["-name=n1", "-listen-client-urls", &client, "-advertise-client-urls", &client])
         .args(["-listen-peer-urls", &peer, "-initial-advertise-peer-urls", &peer])
         .args(["-initial-cluster-state=existing"]);
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
     let mut kv = KvClient::connect(format!("http://{}", node.client())).await.expect("it serves");
     let found = kv.range(get("a")).await.expect("it is read").into_inner();
@@ -81,8 +81,8 @@ async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
 
 #[tokio::test]
 async fn the_log_has_the_format_of_etcd() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut node = Running::node(folder.path(), &["--max-wals", "7"]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut node = Running::node(directory.path(), &["--max-wals", "7"]);
     node.ready().await;
     node.stop().await;
     let log = node.log();
@@ -119,16 +119,16 @@ async fn the_log_has_the_format_of_etcd() {
 
 #[tokio::test]
 async fn the_log_has_a_console_format_several_outputs_and_a_level() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let flags = ["--log-format", "console", "--log-outputs", "a.log,stderr", "--log-level=warn"];
-    let mut node = Running::node(folder.path(), &[&flags[..4], &["--max-wals=7"]].concat());
+    let mut node = Running::node(directory.path(), &[&flags[..4], &["--max-wals=7"]].concat());
     node.ready().await;
     node.stop().await;
-    let file = std::fs::read_to_string(folder.path().join("a.log")).expect("it is there");
+    let file = std::fs::read_to_string(directory.path().join("a.log")).expect("it is there");
     assert_eq!(file, node.log(), "each line goes to each output");
     assert!(file.contains("\tinfo\tbalsa/serve.rs:"), "{file}");
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut node = Running::node(folder.path(), &[&flags[4..], &["--max-wals=7"]].concat());
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut node = Running::node(directory.path(), &[&flags[4..], &["--max-wals=7"]].concat());
     until("it serves", async || node.listens().await).await;
     node.stop().await;
     let log = node.log();
@@ -137,7 +137,7 @@ async fn the_log_has_a_console_format_several_outputs_and_a_level() {
 
 #[tokio::test]
 async fn a_port_in_use_is_reported() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let taken = TcpListener::bind((ip, 2379)).expect("the address is this test's alone");
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
@@ -145,7 +145,7 @@ async fn a_port_in_use_is_reported() {
     command
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer]);
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     assert_eq!(node.ended().await.code(), Some(1));
     let line = node.log();
     assert!(line.contains(&format!("cannot listen for clients on {ip}:2379: ")), "{line}");
@@ -153,26 +153,26 @@ async fn a_port_in_use_is_reported() {
     drop(taken);
 }
 
-/// Balsa cannot read the data of etcd. It refuses to start in such a folder: a user who
+/// Balsa cannot read the data of etcd. It refuses to start in such a directory: a user who
 /// replaces `etcd` by `balsa` would otherwise find an empty store.
 #[tokio::test]
-async fn a_node_does_not_start_in_a_folder_with_data_of_etcd() {
-    for (etcd_folder, flags) in [("data", &["--data-dir", "data"][..]), ("n1.etcd", &[])] {
-        let home = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir_all(home.path().join(etcd_folder).join("member/wal"))
-            .expect("a folder");
+async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
+    for (etcd_dir, flags) in [("data", &["--data-dir", "data"][..]), ("n1.etcd", &[])] {
+        let home = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(home.path().join(etcd_dir).join("member/wal"))
+            .expect("a directory");
         let mut node = Running::node(home.path(), flags);
         assert_eq!(node.ended().await.code(), Some(1));
         let log = node.log();
-        assert!(log.contains(&format!("{etcd_folder} holds the data of etcd")), "{log}");
-        assert!(log.contains("name an empty folder with --data-dir"), "{log}");
-        assert!(!home.path().join("n1.balsa").exists(), "no new folder is created");
+        assert!(log.contains(&format!("{etcd_dir} holds the data of etcd")), "{log}");
+        assert!(log.contains("name an empty directory with --data-dir"), "{log}");
+        assert!(!home.path().join("n1.balsa").exists(), "no new directory is created");
 
         let mut node = Running::node(home.path(), &["--data-dir", "other"]);
         node.ready().await;
         node.stop().await;
-        // A folder with data of Balsa is opened, also if it has other files.
-        std::fs::create_dir(home.path().join("other/member")).expect("a folder");
+        // A directory with data of Balsa is opened, also if it has other files.
+        std::fs::create_dir(home.path().join("other/member")).expect("a directory");
         let mut node = Running::node(home.path(), &["--data-dir", "other"]);
         node.ready().await;
     }
@@ -180,21 +180,21 @@ async fn a_node_does_not_start_in_a_folder_with_data_of_etcd() {
 
 #[tokio::test]
 async fn a_member_cannot_join_without_the_address_of_another_member() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut node = Running::node(folder.path(), &["--initial-cluster-state", "existing"]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut node = Running::node(directory.path(), &["--initial-cluster-state", "existing"]);
     assert_eq!(node.ended().await.code(), Some(1));
     assert!(node.log().contains("no other member is given"), "{}", node.log());
 }
 
-/// The node n2 starts as a founder of a cluster of two. Then n1 founds a cluster of one member.
+/// The node n2 starts as an initial member of a cluster of two. Then n1 founds a cluster of one member.
 /// The node n2 must report that it is not a member of that cluster.
 #[tokio::test]
-async fn a_waiting_founder_reports_that_the_cluster_exists_without_it() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
+    let directory = tempfile::tempdir().expect("a directory");
     let start = |name: &str, ip: Ipv4Addr, members: &str| {
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
-        let home = folder.path().join(name);
-        std::fs::create_dir(&home).expect("a folder");
+        let home = directory.path().join(name);
+        std::fs::create_dir(&home).expect("a directory");
         let mut command = balsa();
         command
             .args(["--name", name, "--initial-cluster", members])
@@ -215,25 +215,25 @@ async fn a_waiting_founder_reports_that_the_cluster_exists_without_it() {
 
 #[tokio::test]
 async fn settings_are_read_from_the_environment_and_a_file() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let urls = format!(
         "listen-client-urls: http://{ip}:2379\nadvertise-client-urls: http://{ip}:2379\n\
          listen-peer-urls: http://{ip}:2380\nname: filed\n"
     );
-    std::fs::write(folder.path().join("balsa.yaml"), urls).expect("a file");
+    std::fs::write(directory.path().join("balsa.yaml"), urls).expect("a file");
     let mut command = balsa();
     command.env("ETCD_CONFIG_FILE", "balsa.yaml").env("ETCD_NAME", "ignored");
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
-    assert!(folder.path().join("filed.balsa").is_dir());
+    assert!(directory.path().join("filed.balsa").is_dir());
     node.stop().await;
 }
 
 #[tokio::test]
 async fn systemd_is_notified() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("notify");
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("the path is free");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a time above 0");
     let ip = own_ip();
@@ -243,7 +243,7 @@ async fn systemd_is_notified() {
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer])
         .env("NOTIFY_SOCKET", &path);
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     let mut buffer = [0; 64];
     let mut notification = || {
         let length = socket.recv(&mut buffer).expect("a notification");
@@ -257,7 +257,7 @@ async fn systemd_is_notified() {
 
 #[tokio::test]
 async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -265,7 +265,7 @@ async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer, "--stop-with-stdin"])
         .stdin(Stdio::piped());
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
     drop(node.child().stdin.take());
     assert_eq!(node.ended().await.code(), Some(0));
@@ -274,15 +274,15 @@ async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
 
 #[tokio::test]
 async fn a_leader_that_stops_transfers_its_leadership() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ips = [own_ip(), own_ip(), own_ip()];
     let members: Vec<String> =
         ips.iter().zip(1..).map(|(ip, number)| format!("n{number}=http://{ip}:2380")).collect();
     let members = members.join(",");
     let start = |(ip, number): (&Ipv4Addr, i32)| {
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
-        let home = folder.path().join(number.to_string());
-        std::fs::create_dir(&home).expect("a folder");
+        let home = directory.path().join(number.to_string());
+        std::fs::create_dir(&home).expect("a directory");
         let mut command = balsa();
         command
             .args(["--name", &format!("n{number}"), "--initial-cluster", &members])
@@ -320,7 +320,7 @@ async fn a_leader_that_stops_transfers_its_leadership() {
 
 #[tokio::test]
 async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = Command::new("sh");
@@ -329,21 +329,21 @@ async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
         .args(["-c", "trap '' XFSZ; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_balsa")])
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer]);
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
     let process = rustix::process::Pid::from_child(node.child());
     let limit = rustix::process::Rlimit { current: Some(1), maximum: Some(1) };
     let resource = rustix::process::Resource::Fsize;
     rustix::process::prlimit(Some(process), resource, limit).expect("the child is there");
     let mut kv = KvClient::connect(client).await.expect("it serves");
-    let refused = kv.put(put("a", "1")).await.expect_err("it cannot be made durable");
-    assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
+    let rejected = kv.put(put("a", "1")).await.expect_err("it cannot be made durable");
+    assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected}");
     assert_eq!(node.ended().await.code(), Some(74));
 }
 
 #[tokio::test]
 async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let members = format!("a={peer},b=http://{ip}:2381,c=http://{ip}:2382");
@@ -352,7 +352,7 @@ async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
         .args(["--name", "a", "--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
         .args(["--initial-cluster", &members]);
-    let mut node = Running::start(command, folder.path(), ip);
+    let mut node = Running::start(command, directory.path(), ip);
     until("it serves", async || node.listens().await).await;
     let (head, body) = node.page("/health").await;
     assert!(head.contains("503") && body.contains("RAFT NO LEADER"), "{head} {body}");
@@ -364,9 +364,9 @@ async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
 /// are therefore sent at many moments during the start and after it.
 #[tokio::test]
 async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     for step in 0..40 {
-        let mut node = Running::node(folder.path(), &[]);
+        let mut node = Running::node(directory.path(), &[]);
         let moment = Duration::from_millis(3 * step);
         tokio::time::sleep(moment).await;
         node.signal(Signal::TERM);

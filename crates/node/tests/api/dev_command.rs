@@ -13,11 +13,11 @@ use super::support::{get, own_ip, put, until};
 
 #[tokio::test]
 async fn three_nodes_serve_until_the_command_ends() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let mut command = balsa();
     command.args(["dev", "--nodes", "3", "--host", &ip.to_string()]).stdout(Stdio::piped());
-    let mut cluster = Running::start(command, folder.path(), ip);
+    let mut cluster = Running::start(command, directory.path(), ip);
     let out = cluster.child().stdout.take().expect("it is a pipe");
     let mut lines = BufReader::new(out).lines().map(|line| line.expect("it writes text"));
     let output: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect();
@@ -35,7 +35,7 @@ async fn three_nodes_serve_until_the_command_ends() {
     let mut kv = KvClient::connect(format!("http://{ip}:2399")).await.expect("it serves");
     assert_eq!(kv.range(get("a")).await.expect("it is read").into_inner().count, 1);
     for name in ["n1", "n2", "n3"] {
-        assert!(folder.path().join("balsa-dev").join(name).is_dir());
+        assert!(directory.path().join("balsa-dev").join(name).is_dir());
     }
 
     cluster.stop().await;
@@ -50,11 +50,11 @@ async fn three_nodes_serve_until_the_command_ends() {
 
 #[tokio::test]
 async fn the_children_do_not_outlive_a_command_that_is_killed() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::null());
-    let mut cluster = Running::start(command, folder.path(), ip);
+    let mut cluster = Running::start(command, directory.path(), ip);
     until("it serves", async || cluster.listens().await).await;
     cluster.child().kill().expect("it runs");
     until("the child is gone", async || !cluster.listens().await).await;
@@ -62,17 +62,17 @@ async fn the_children_do_not_outlive_a_command_that_is_killed() {
 
 #[tokio::test]
 async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
-    let home = folder.path().join("balsa-dev");
-    std::fs::create_dir(&home).expect("a folder");
-    // The folder looks as if a cluster had run there before.
+    let home = directory.path().join("balsa-dev");
+    std::fs::create_dir(&home).expect("a directory");
+    // The directory looks as if a cluster had run there before.
     let flags = format!("--nodes 1 --host {ip} --base-port 2379\n");
     std::fs::write(home.join("cluster"), flags).expect("a file");
     std::fs::write(home.join("n1.log"), "a line of long ago\n").expect("a file");
-    // The node cannot start, because a file has the name of its data folder.
-    std::fs::write(home.join("n1"), "no folder").expect("a file");
-    let mut cluster = dev(folder.path(), ip, &["--nodes=1"]);
+    // The node cannot start, because a file has the name of its data directory.
+    std::fs::write(home.join("n1"), "no directory").expect("a file");
+    let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
     assert!(log.starts_with("balsa dev: n1 ended (exit status: 1)"), "{log}");
@@ -82,11 +82,11 @@ async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
 
 #[tokio::test]
 async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::piped());
-    let mut cluster = Running::start(command, folder.path(), ip);
+    let mut cluster = Running::start(command, directory.path(), ip);
     let out = cluster.child().stdout.take().expect("it is a pipe");
     let mut lines = BufReader::new(out).lines().map(|line| line.expect("it writes text"));
     let process = lines.by_ref().find_map(|line| {
@@ -103,10 +103,10 @@ async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
 
 #[tokio::test]
 async fn a_port_of_another_process_is_reported() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let taken = std::net::TcpListener::bind((ip, 2380)).expect("the address is this test's alone");
-    let mut cluster = dev(folder.path(), ip, &["--nodes=1"]);
+    let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
     assert!(log.starts_with(&format!("balsa dev: cannot listen at {ip}:2380: ")), "{log}");
@@ -115,36 +115,36 @@ async fn a_port_of_another_process_is_reported() {
 }
 
 #[tokio::test]
-async fn a_second_cluster_with_the_same_folder_or_ports_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
-    let first_home = folder.path().join("first");
-    std::fs::create_dir(&first_home).expect("a folder");
-    let data = folder.path().join("data").display().to_string();
+    let first_home = directory.path().join("first");
+    std::fs::create_dir(&first_home).expect("a directory");
+    let data = directory.path().join("data").display().to_string();
     let mut first = dev(&first_home, ip, &["--nodes=1", "--data-dir", &data]);
     until("it serves", async || first.listens().await).await;
 
-    let mut second = dev(folder.path(), ip, &["--nodes=1", "--data-dir", &data]);
+    let mut second = dev(directory.path(), ip, &["--nodes=1", "--data-dir", &data]);
     assert_eq!(second.ended().await.code(), Some(1));
     let process = first.child().id();
     let words = format!("/data already (process {process}); stop it, or start this one");
     assert!(second.log().contains(&words), "{}", second.log());
 
-    // With another folder, it still needs the same ports as the first.
-    let mut third = dev(folder.path(), ip, &["--nodes=1"]);
+    // With another directory, it still needs the same ports as the first.
+    let mut third = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(third.ended().await.code(), Some(1));
     assert!(third.log().contains(&format!("cannot listen at {ip}:2379")), "{}", third.log());
     first.stop().await;
 }
 
 #[tokio::test]
-async fn other_addresses_than_at_the_first_start_are_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn other_addresses_than_at_the_first_start_are_rejected() {
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
-    let mut first = dev(folder.path(), ip, &["--nodes=1"]);
+    let mut first = dev(directory.path(), ip, &["--nodes=1"]);
     until("it serves", async || first.listens().await).await;
     first.stop().await;
-    let mut other = dev(folder.path(), ip, &["--nodes=1", "--base-port=3379"]);
+    let mut other = dev(directory.path(), ip, &["--nodes=1", "--base-port=3379"]);
     assert_eq!(other.ended().await.code(), Some(1));
     let command = format!("balsa dev --nodes 1 --host {ip} --base-port 2379 --data-dir ");
     assert!(other.log().contains(&command), "{}", other.log());
@@ -152,22 +152,22 @@ async fn other_addresses_than_at_the_first_start_are_refused() {
 
 #[tokio::test]
 async fn a_command_that_was_killed_can_be_repeated_at_once() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
-    let mut first = dev(folder.path(), ip, &["--nodes=3"]);
-    until("it serves", async || ready_lines(folder.path()) == 3).await;
+    let mut first = dev(directory.path(), ip, &["--nodes=3"]);
+    until("it serves", async || ready_lines(directory.path()) == 3).await;
     first.child().kill().expect("it runs");
     first.ended().await;
 
-    let mut second = dev(folder.path(), ip, &["--nodes=3"]);
+    let mut second = dev(directory.path(), ip, &["--nodes=3"]);
     until("it serves again", async || {
         let ended = second.child().try_wait().expect("the state of the process can be read");
         assert!(ended.is_none(), "{}", second.log());
-        ready_lines(folder.path()) == 6
+        ready_lines(directory.path()) == 6
     })
     .await;
     second.stop().await;
-    for log in logs(folder.path()) {
+    for log in logs(directory.path()) {
         // No health check ran before the nodes were ready, and no leader that stopped tried to
         // transfer its leadership to a node that had stopped.
         assert!(!log.contains("health check failed"), "{log}");
@@ -186,20 +186,20 @@ fn the_help_lists_the_flags() {
     assert!(!out.contains("--initial-cluster"), "{out}");
 }
 
-/// Starts a cluster in the folder.
-fn dev(folder: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
+/// Starts a cluster in the directory.
+fn dev(directory: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
     let mut command = balsa();
     command.args(["dev", "--host", &ip.to_string()]).args(flags).stdout(Stdio::null());
-    Running::start(command, folder, ip)
+    Running::start(command, directory, ip)
 }
 
 /// The logs of three nodes.
-fn logs(folder: &Path) -> Vec<String> {
-    let read = |name| std::fs::read_to_string(folder.join("balsa-dev").join(name));
+fn logs(directory: &Path) -> Vec<String> {
+    let read = |name| std::fs::read_to_string(directory.join("balsa-dev").join(name));
     ["n1.log", "n2.log", "n3.log"].map(|name| read(name).unwrap_or_default()).into()
 }
 
 /// How many times nodes have logged that they are ready.
-fn ready_lines(folder: &Path) -> usize {
-    logs(folder).iter().map(|log| log.matches("ready to serve client requests").count()).sum()
+fn ready_lines(directory: &Path) -> usize {
+    logs(directory).iter().map(|log| log.matches("ready to serve client requests").count()).sum()
 }

@@ -98,7 +98,7 @@ async fn a_large_answer_is_complete_and_is_counted_as_unread_until_the_client_re
 }
 
 #[tokio::test]
-async fn large_requests_are_refused_by_size() {
+async fn large_requests_are_rejected_by_size() {
     let served = TestServer::with(Options { request_bytes: 1000, ..Options::default() }).await;
     let of_size =
         |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));

@@ -97,41 +97,41 @@ async fn old_revisions_are_compacted() {
     let compacted = "etcdserver: mvcc: required revision has been compacted";
     let future = "etcdserver: mvcc: required revision is a future revision";
     for (revision, message) in [(3, compacted), (9, future)] {
-        let refused = kv.compact(compact(revision)).await.expect_err("it cannot be done");
-        assert_eq!((refused.code(), refused.message()), (Code::OutOfRange, message));
+        let rejected = kv.compact(compact(revision)).await.expect_err("it cannot be done");
+        assert_eq!((rejected.code(), rejected.message()), (Code::OutOfRange, message));
     }
     let old = wire::RangeRequest { revision: 2, ..get("a") };
-    let refused = kv.range(old).await.expect_err("it is gone");
-    assert_eq!((refused.code(), refused.message()), (Code::OutOfRange, compacted));
+    let rejected = kv.range(old).await.expect_err("it is gone");
+    assert_eq!((rejected.code(), rejected.message()), (Code::OutOfRange, compacted));
 }
 
 #[tokio::test]
 async fn wrong_requests_get_the_errors_of_etcd() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
-    let mut refused = Vec::new();
-    refused.push((kv.range(get("")).await.expect_err("no key"), "key is not provided"));
-    refused.push((kv.put(put("", "")).await.expect_err("no key"), "key is not provided"));
+    let mut rejected = Vec::new();
+    rejected.push((kv.range(get("")).await.expect_err("no key"), "key is not provided"));
+    rejected.push((kv.put(put("", "")).await.expect_err("no key"), "key is not provided"));
     let unknown = wire::RangeRequest { sort_order: 7, ..get("a") };
-    refused.push((kv.range(unknown).await.expect_err("no such order"), "invalid sort option"));
+    rejected.push((kv.range(unknown).await.expect_err("no such order"), "invalid sort option"));
     let valued = wire::PutRequest { ignore_value: true, ..put("a", "1") };
-    refused.push((kv.put(valued).await.expect_err("a value"), "value is provided"));
+    rejected.push((kv.put(valued).await.expect_err("a value"), "value is provided"));
     let leased = wire::PutRequest { ignore_lease: true, lease: 1, ..put("a", "1") };
-    refused.push((kv.put(leased).await.expect_err("a lease"), "lease is provided"));
+    rejected.push((kv.put(leased).await.expect_err("a lease"), "lease is provided"));
     let missing = wire::PutRequest { ignore_value: true, ..put("nowhere", "") };
-    refused.push((kv.put(missing).await.expect_err("no such key"), "key not found"));
+    rejected.push((kv.put(missing).await.expect_err("no such key"), "key not found"));
     let twice = op(Op::RequestPut(put("a", "1")));
     let twice = wire::TxnRequest { success: vec![twice.clone(), twice], ..Default::default() };
     let message = "duplicate key given in txn request";
-    refused.push((kv.txn(twice).await.expect_err("one key twice"), message));
-    for (status, message) in refused {
+    rejected.push((kv.txn(twice).await.expect_err("one key twice"), message));
+    for (status, message) in rejected {
         assert_eq!(status.message(), format!("etcdserver: {message}"));
         assert_eq!(status.code(), Code::InvalidArgument, "{message}");
     }
     let leased = wire::PutRequest { lease: 7, ..put("a", "1") };
-    let refused = kv.put(leased).await.expect_err("no such lease");
-    assert_eq!(refused.message(), "etcdserver: requested lease not found");
-    assert_eq!(refused.code(), Code::NotFound);
+    let rejected = kv.put(leased).await.expect_err("no such lease");
+    assert_eq!(rejected.message(), "etcdserver: requested lease not found");
+    assert_eq!(rejected.code(), Code::NotFound);
 }
 
 #[tokio::test]
@@ -175,9 +175,9 @@ async fn alarms_are_activated_listed_and_deactivated() {
     assert_eq!(ask(ACTIVATE, 9, 8).await.expect("etcd accepts any number"), [(8, 9)]);
     assert_eq!(ask(GET, 0, 0).await.expect("all are listed"), [(7, 1), (8, 9)]);
     assert_eq!(ask(GET, 9, 0).await.expect("one kind is listed"), [(8, 9)]);
-    let refused = kv.put(put("a", "1")).await.expect_err("there is no space");
+    let rejected = kv.put(put("a", "1")).await.expect_err("there is no space");
     let message = "etcdserver: mvcc: database space exceeded";
-    assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, message));
+    assert_eq!((rejected.code(), rejected.message()), (Code::ResourceExhausted, message));
     kv.range(get("a")).await.expect("reads go on");
     kv.delete_range(wire::DeleteRangeRequest { key: "a".into(), ..Default::default() })
         .await
@@ -201,14 +201,14 @@ async fn alarms_are_activated_listed_and_deactivated() {
     assert_eq!(ask(DEACTIVATE, 1, 7).await.expect("it is deactivated"), [(7, 1)]);
     kv.put(put("a", "1")).await.expect("puts are accepted again");
     assert_eq!(ask(ACTIVATE, 2, 7).await.expect("it is activated"), [(7, 2)]);
-    let refused = kv.put(put("a", "1")).await.expect_err("data are damaged");
+    let rejected = kv.put(put("a", "1")).await.expect_err("data are damaged");
     let message = "etcdserver: corrupt cluster";
-    assert_eq!((refused.code(), refused.message()), (Code::DataLoss, message));
+    assert_eq!((rejected.code(), rejected.message()), (Code::DataLoss, message));
     let (head, body) = served.page("/readyz/data_corruption").await;
     assert!(head.starts_with("HTTP/1.1 503"), "{head}");
     assert_eq!(body, "[-]data_corruption failed: alarm activated: CORRUPT\n\n");
-    let refused = ask(5, 1, 7).await.expect_err("there is no such action");
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    let rejected = ask(5, 1, 7).await.expect_err("there is no such action");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
@@ -238,9 +238,9 @@ async fn the_answer_to_defragment_has_no_header() {
 async fn services_that_do_not_exist_yet_answer_unimplemented() {
     let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let refused = maintenance.hash(wire::HashRequest {}).await.expect_err("it is not built");
-    assert_eq!(refused.code(), Code::Unimplemented);
-    assert!(refused.message().contains("is not served by this version"), "{refused}");
+    let rejected = maintenance.hash(wire::HashRequest {}).await.expect_err("it is not built");
+    assert_eq!(rejected.code(), Code::Unimplemented);
+    assert!(rejected.message().contains("is not served by this version"), "{rejected}");
 }
 
 #[tokio::test]
@@ -252,15 +252,15 @@ async fn without_a_leader_only_serializable_reads_and_status_are_served() {
     with_leader_required
         .metadata_mut()
         .insert("hasleader", "true".parse().expect("a metadata value"));
-    let refused = kv.range(with_leader_required).await.expect_err("there is no leader");
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
+    let rejected = kv.range(with_leader_required).await.expect_err("there is no leader");
+    assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "etcdserver: no leader"));
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
     assert_eq!(kv.range(stale).await.expect("it reads what it has").into_inner().count, 0);
-    let refused = kv.range(get("a")).await.expect_err("there is no leader");
+    let rejected = kv.range(get("a")).await.expect_err("there is no leader");
     let timed_out = (Code::Unavailable, "etcdserver: request timed out");
-    assert_eq!((refused.code(), refused.message()), timed_out);
-    let refused = kv.put(put("a", "1")).await.expect_err("there is no leader");
-    assert_eq!((refused.code(), refused.message()), timed_out);
+    assert_eq!((rejected.code(), rejected.message()), timed_out);
+    let rejected = kv.put(put("a", "1")).await.expect_err("there is no leader");
+    assert_eq!((rejected.code(), rejected.message()), timed_out);
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let status = maintenance.status(wire::StatusRequest {}).await.expect("it answers").into_inner();
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
@@ -274,8 +274,8 @@ async fn the_grpc_health_service_reports_the_state() {
     let answer = health.check(all).await.expect("it answers").into_inner();
     assert_eq!(answer.status(), ServingStatus::Serving);
     let unknown = tonic_health::pb::HealthCheckRequest { service: "unknown".to_owned() };
-    let refused = health.check(unknown).await.expect_err("there is no such service");
-    assert_eq!(refused.code(), Code::NotFound);
+    let rejected = health.check(unknown).await.expect_err("there is no such service");
+    assert_eq!(rejected.code(), Code::NotFound);
 }
 
 #[tokio::test]

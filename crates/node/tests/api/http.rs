@@ -111,7 +111,7 @@ async fn metrics_are_served_over_http_1_0_on_both_sockets() {
 }
 
 #[tokio::test]
-async fn other_paths_and_methods_are_refused() {
+async fn other_paths_and_methods_are_rejected() {
     let served = TestServer::start().await;
     let (head, body) = served.page("/nowhere").await;
     assert!(head.starts_with("HTTP/1.1 404 Not Found"), "{head}");

@@ -115,7 +115,7 @@ async fn one_connection_cannot_take_all_streams() {
     let served = TestServer::start().await;
     let channel = served.channel().await;
     let mut streams = Vec::new();
-    let refused = loop {
+    let rejected = loop {
         let (sender, requests) = mpsc::channel(1);
         let mut client = LeaseClient::new(channel.clone());
         match client.lease_keep_alive(ReceiverStream::new(requests)).await {
@@ -123,7 +123,7 @@ async fn one_connection_cannot_take_all_streams() {
             Err(status) => break status,
         }
     };
-    assert_eq!(refused.message(), "etcdserver: too many requests");
+    assert_eq!(rejected.message(), "etcdserver: too many requests");
     assert!(streams.len() > 1000, "some clients open a stream for each lease");
     open(served.channel().await).await;
     drop(streams);
@@ -143,6 +143,6 @@ async fn a_stream_that_requires_a_leader_ends_without_one() {
     let required = "true".parse().expect("a metadata value");
     request.metadata_mut().insert("hasleader", required);
     let mut client = LeaseClient::new(served.channel().await);
-    let refused = client.lease_keep_alive(request).await.expect_err("there is no leader");
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
+    let rejected = client.lease_keep_alive(request).await.expect_err("there is no leader");
+    assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "etcdserver: no leader"));
 }

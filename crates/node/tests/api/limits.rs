@@ -17,7 +17,7 @@ fn small_limits() -> Options {
 }
 
 #[tokio::test]
-async fn large_requests_are_refused_by_size() {
+async fn large_requests_are_rejected_by_size() {
     let served = TestServer::with(small_limits()).await;
     let mut kv = served.kv().await;
     let of_size = |bytes| wire::PutRequest {
@@ -26,20 +26,20 @@ async fn large_requests_are_refused_by_size() {
         ..Default::default()
     };
     kv.put(of_size(900)).await.expect("it is small enough");
-    let refused = kv.put(of_size(1100)).await.expect_err("it is too large");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert_eq!(refused.message(), "etcdserver: request is too large");
+    let rejected = kv.put(of_size(1100)).await.expect_err("it is too large");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert_eq!(rejected.message(), "etcdserver: request is too large");
     let bound = small_limits().message_bytes();
-    let refused = kv.put(of_size(bound + 1)).await.expect_err("it is not even read");
-    assert_eq!(refused.code(), Code::ResourceExhausted);
+    let rejected = kv.put(of_size(bound + 1)).await.expect_err("it is not even read");
+    assert_eq!(rejected.code(), Code::ResourceExhausted);
     let words = "grpc: received message larger than max (";
-    assert!(refused.message().starts_with(words), "{refused}");
-    assert!(refused.message().ends_with(&format!(" vs. {bound})")), "{refused}");
+    assert!(rejected.message().starts_with(words), "{rejected}");
+    assert!(rejected.message().ends_with(&format!(" vs. {bound})")), "{rejected}");
     kv.put(put("a", "1")).await.expect("the connection goes on");
 }
 
 #[tokio::test]
-async fn large_transactions_are_refused_by_steps_and_depth() {
+async fn large_transactions_are_rejected_by_steps_and_depth() {
     let served = TestServer::with(small_limits()).await;
     let mut kv = served.kv().await;
     let of_steps = |steps| wire::TxnRequest {
@@ -48,8 +48,8 @@ async fn large_transactions_are_refused_by_steps_and_depth() {
     };
     kv.txn(of_steps(3)).await.expect("it is short enough");
     let too_many = "etcdserver: too many operations in txn request";
-    let refused = kv.txn(of_steps(4)).await.expect_err("it is too long");
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, too_many));
+    let rejected = kv.txn(of_steps(4)).await.expect_err("it is too long");
+    assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let nested = |depth| {
@@ -61,8 +61,8 @@ async fn large_transactions_are_refused_by_steps_and_depth() {
         txn
     };
     kv.txn(nested(32)).await.expect("it is flat enough");
-    let refused = kv.txn(nested(33)).await.expect_err("it is too deep");
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, too_many));
+    let rejected = kv.txn(nested(33)).await.expect_err("it is too deep");
+    assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
 }
 
 #[tokio::test]
@@ -142,14 +142,14 @@ async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
 }
 
 #[tokio::test]
-async fn calls_beyond_the_limit_are_refused_before_their_body_arrives() {
+async fn calls_beyond_the_limit_are_rejected_before_their_body_arrives() {
     let served =
         TestServer::without_leader_and(Options { open_requests: 1, ..Options::default() }).await;
     let mut kv = served.kv().await;
     let waits = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let one_open = "\nbalsa_open_requests 1\n";
     until("the call is open", async || served.metrics_text().await.contains(one_open)).await;
-    // The client never sends the body; the node refuses the call without it.
+    // The client never sends the body; the node rejects the call without it.
     let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Range", "", 8, "")).await;
     assert!(head.contains("\r\nGrpc-Status: 2\r\n"), "{head}");
     assert!(head.contains("etcdserver:%20too%20many%20requests"), "{head}");

@@ -41,8 +41,8 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts a single node with its data in `folder`.
-    pub fn node(folder: &Path, flags: &[&str]) -> Running {
+    /// Starts a single node with its data in `directory`.
+    pub fn node(directory: &Path, flags: &[&str]) -> Running {
         let ip = own_ip();
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
         let mut command = balsa();
@@ -51,15 +51,15 @@ impl Running {
             .args(["--advertise-client-urls", &client, "--listen-peer-urls", &peer])
             .args(["--initial-advertise-peer-urls", &peer])
             .args(flags);
-        Running::start(command, folder, ip)
+        Running::start(command, directory, ip)
     }
 
-    /// Starts a command in a folder; its errors go to a file there.
-    pub fn start(mut command: Command, folder: &Path, ip: Ipv4Addr) -> Running {
-        let log = folder.join("stderr");
+    /// Starts a command in a directory; its errors go to a file there.
+    pub fn start(mut command: Command, directory: &Path, ip: Ipv4Addr) -> Running {
+        let log = directory.join("stderr");
         let file = File::create(&log).expect("a file");
         // In its own process group it does not receive signals from the terminal.
-        command.current_dir(folder).stderr(file).process_group(0);
+        command.current_dir(directory).stderr(file).process_group(0);
         let child = command.spawn().expect("the binary starts");
         Running { child, log, ip }
     }

@@ -93,16 +93,16 @@ async fn other_sort_orders_work_as_in_a_range() {
 }
 
 #[tokio::test]
-async fn unsupported_options_are_refused() {
+async fn unsupported_options_are_rejected() {
     let served = TestServer::start().await;
     let descending = wire::RangeRequest { sort_order: 2, ..all() };
-    let refused = pieces(&served, descending).await.expect_err("it needs all keys");
-    assert_eq!(refused.code(), Code::Unimplemented);
-    assert_eq!(refused.message(), "RangeStream does not support custom sort orders");
+    let rejected = pieces(&served, descending).await.expect_err("it needs all keys");
+    assert_eq!(rejected.code(), Code::Unimplemented);
+    assert_eq!(rejected.message(), "RangeStream does not support custom sort orders");
     let filtered = wire::RangeRequest { min_mod_revision: 1, ..all() };
-    let refused = pieces(&served, filtered).await.expect_err("it needs all keys");
-    assert_eq!(refused.message(), "RangeStream does not support revision filters");
+    let rejected = pieces(&served, filtered).await.expect_err("it needs all keys");
+    assert_eq!(rejected.message(), "RangeStream does not support revision filters");
     let future = wire::RangeRequest { revision: 99, ..all() };
-    let refused = pieces(&served, future).await.expect_err("a future revision");
-    assert_eq!(refused.code(), Code::OutOfRange);
+    let rejected = pieces(&served, future).await.expect_err("a future revision");
+    assert_eq!(rejected.code(), Code::OutOfRange);
 }

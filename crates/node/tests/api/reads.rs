@@ -56,7 +56,7 @@ async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status>
     served.kv().await.txn(wire::TxnRequest { success, ..Default::default() }).await.map(drop)
 }
 
-/// A transaction with too large an answer is refused, if the size is known before it runs. If
+/// A transaction with too large an answer is rejected, if the size is known before it runs. If
 /// not, the error says that the transaction is done.
 #[tokio::test]
 async fn the_error_for_a_too_large_answer_says_whether_the_write_is_done() {
@@ -65,17 +65,17 @@ async fn the_error_for_a_too_large_answer_says_whether_the_write_is_done() {
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
     assert!(served.client.get("large").await.expect("it is read").is_some());
-    let refused = write_and_read(&served, 100).await.expect_err("it would be too large");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert_eq!(refused.message(), "etcdserver: request is too large");
+    let rejected = write_and_read(&served, 100).await.expect_err("it would be too large");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert_eq!(rejected.message(), "etcdserver: request is too large");
     assert_eq!(served.client.revision(), 2, "nothing was done");
     write_and_read(&served, 10).await.expect("it is small enough");
 }
 
 /// The previous values that a deletion returns count as reads. If they are too large for one
-/// answer, the deletion is refused before it runs.
+/// answer, the deletion is rejected before it runs.
 #[tokio::test]
-async fn a_deletion_with_too_large_previous_values_is_refused() {
+async fn a_deletion_with_too_large_previous_values_is_rejected() {
     let served = TestServer::with(Options::default()).await;
     for number in 0..65 {
         served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("it is written");
@@ -83,9 +83,12 @@ async fn a_deletion_with_too_large_previous_values_is_refused() {
     let revision = served.client.revision();
     let deletion =
         |prev_kv| wire::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv };
-    let refused = served.kv().await.delete_range(deletion(true)).await.expect_err("too large");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().ends_with("delete smaller ranges, one after the other"), "{refused}");
+    let rejected = served.kv().await.delete_range(deletion(true)).await.expect_err("too large");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert!(
+        rejected.message().ends_with("delete smaller ranges, one after the other"),
+        "{rejected}"
+    );
     assert_eq!(served.client.revision(), revision, "nothing was done");
     let done = served.kv().await.delete_range(deletion(false)).await.expect("it is done");
     assert_eq!(done.into_inner().deleted, 65);

@@ -10,14 +10,14 @@ use super::process::{Running, balsa};
 use super::support::{own_ip, put};
 
 /// Starts a node. The flags say under which URL its peers reach it.
-fn node(folder: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
+fn node(directory: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
     command
         .args(["--name", "n1", "--listen-client-urls", &client])
         .args(["--advertise-client-urls", &client, "--listen-peer-urls", &peer])
         .args(flags);
-    Running::start(command, folder, ip)
+    Running::start(command, directory, ip)
 }
 
 /// The lines of a log with this message.
@@ -27,15 +27,15 @@ fn lines(log: &str, message: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn flags_that_the_data_folder_overrules_are_reported() {
-    let folder = tempfile::tempdir().expect("a folder");
+async fn flags_that_the_data_directory_overrules_are_reported() {
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let peer = format!("http://{ip}:2380");
     let first_flags = ["--initial-advertise-peer-urls", &peer];
-    let message = "a flag is ignored: the data folder says otherwise";
+    let message = "a flag is ignored: the data directory says otherwise";
     // With the same flags as at the first start, nothing is reported.
     for _ in 0..2 {
-        let mut first = node(folder.path(), ip, &first_flags);
+        let mut first = node(directory.path(), ip, &first_flags);
         first.ready().await;
         first.stop().await;
         assert_eq!(lines(&first.log(), message), Vec::<Value>::new());
@@ -44,7 +44,7 @@ async fn flags_that_the_data_folder_overrules_are_reported() {
     let moved = format!("http://{ip}:2390");
     let cluster = format!("n1={moved},n2=http://{ip}:2391");
     let flags = ["--initial-advertise-peer-urls", &moved, "--initial-cluster", &cluster];
-    let mut second = node(folder.path(), ip, &flags);
+    let mut second = node(directory.path(), ip, &flags);
     second.ready().await;
     second.stop().await;
     let reported = lines(&second.log(), message);
@@ -62,7 +62,7 @@ async fn flags_that_the_data_folder_overrules_are_reported() {
     }
 
     let mut third =
-        node(folder.path(), ip, &[&first_flags[..], &["--initial-cluster-token=new"]].concat());
+        node(directory.path(), ip, &[&first_flags[..], &["--initial-cluster-token=new"]].concat());
     third.ready().await;
     third.stop().await;
     let reported = lines(&third.log(), message);
@@ -75,18 +75,18 @@ async fn flags_that_the_data_folder_overrules_are_reported() {
 
 #[tokio::test]
 async fn the_line_node_opened_describes_the_node_and_its_data() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let flags = ["--initial-advertise-peer-urls", &peer];
-    let mut first = node(folder.path(), ip, &flags);
+    let mut first = node(directory.path(), ip, &flags);
     first.ready().await;
     let mut kv = KvClient::connect(client.clone()).await.expect("it serves");
     kv.put(put("a", "1")).await.expect("it is written");
     first.stop().await;
     let first_log = first.log();
     // The second process overwrites the log file of the first.
-    let mut second = node(folder.path(), ip, &flags);
+    let mut second = node(directory.path(), ip, &flags);
     second.ready().await;
     second.stop().await;
 

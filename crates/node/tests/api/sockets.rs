@@ -26,7 +26,7 @@ fn serves_at(node: &Running) -> Vec<String> {
 
 #[tokio::test]
 async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
-    let home = tempfile::tempdir().expect("a folder");
+    let home = tempfile::tempdir().expect("a directory");
     let ip = own_ip();
     let any = format!("http://{ip}:0");
     let mut command = balsa();
@@ -57,13 +57,13 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
 
 #[tokio::test]
 async fn members_reach_each_other_at_unix_sockets() {
-    let home = tempfile::tempdir().expect("a folder");
+    let home = tempfile::tempdir().expect("a directory");
     let url = |number: i32| format!("unix://{}/n{number}.sock", home.path().display());
     let members: Vec<String> = (1..=3).map(|number| format!("n{number}={}", url(number))).collect();
     let start = |number: i32| {
         let ip = own_ip();
-        let folder = home.path().join(format!("home{number}"));
-        std::fs::create_dir(&folder).expect("a folder");
+        let directory = home.path().join(format!("home{number}"));
+        std::fs::create_dir(&directory).expect("a directory");
         let client = format!("http://{ip}:2379");
         let mut command = balsa();
         command
@@ -71,7 +71,7 @@ async fn members_reach_each_other_at_unix_sockets() {
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &url(number)])
             .args(["--initial-advertise-peer-urls", &url(number)]);
-        Running::start(command, &folder, ip)
+        Running::start(command, &directory, ip)
     };
     let mut nodes: Vec<Running> = (1..=3).map(start).collect();
     for node in &mut nodes {
@@ -87,8 +87,8 @@ async fn members_reach_each_other_at_unix_sockets() {
 /// The two flags give the same address by different names: `127.0.0.1` and `localhost`.
 #[tokio::test]
 async fn a_host_name_and_its_address_count_as_the_same_url() {
-    let home = tempfile::tempdir().expect("a folder");
-    let start = |folder: &Path, port: u16| {
+    let home = tempfile::tempdir().expect("a directory");
+    let start = |directory: &Path, port: u16| {
         let ip = own_ip();
         let client = format!("http://{ip}:2379");
         let mut command = balsa();
@@ -97,7 +97,7 @@ async fn a_host_name_and_its_address_count_as_the_same_url() {
             .args(["--listen-peer-urls", &format!("http://{ip}:2380")])
             .args(["--name", "n1", "--initial-cluster", "n1=http://127.0.0.1:2380"])
             .args(["--initial-advertise-peer-urls", &format!("http://localhost:{port}")]);
-        Running::start(command, folder, ip)
+        Running::start(command, directory, ip)
     };
     let mut elsewhere = start(home.path(), 2381);
     assert_eq!(elsewhere.ended().await.code(), Some(1));

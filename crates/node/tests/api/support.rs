@@ -47,7 +47,7 @@ pub struct TestServer {
     /// The server and the node, which are dropped in this order.
     pub server: Server,
     pub node: Node,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl TestServer {
@@ -74,15 +74,15 @@ impl TestServer {
         TestServer::one_of(3, Duration::from_secs(1), options).await
     }
 
-    /// One node of a cluster of three, and the other two with their folders.
+    /// One node of a cluster of three, and the other two with their directories.
     pub async fn with_others() -> (TestServer, Vec<(Node, TempDir)>) {
         let served = TestServer::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
         let mut others = Vec::new();
         for member in [1, 2] {
-            let folder = tempfile::tempdir().expect("a folder");
-            let builder = Node::builder().data_dir(folder.path()).state_in_memory();
-            let node = founder_of_three(builder, served.address.ip(), member).start().await;
-            others.push((node.expect("the node starts"), folder));
+            let directory = tempfile::tempdir().expect("a directory");
+            let builder = Node::builder().data_dir(directory.path()).state_in_memory();
+            let node = initial_member_of_three(builder, served.address.ip(), member).start().await;
+            others.push((node.expect("the node starts"), directory));
         }
         (served, others)
     }
@@ -90,10 +90,10 @@ impl TestServer {
     /// One node of a cluster with this number of members.
     async fn one_of(members: usize, timeout: Duration, options: Options) -> TestServer {
         let ip = own_ip();
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let metrics = Arc::new(Metrics::new(options.extensive_metrics));
         let mut builder = Node::builder()
-            .data_dir(folder.path())
+            .data_dir(directory.path())
             .state_in_memory()
             .observer(Arc::clone(&metrics) as _)
             .client_limits(ClientLimits {
@@ -102,7 +102,7 @@ impl TestServer {
                 timeout,
             });
         if members > 1 {
-            builder = founder_of_three(builder, ip.into(), 0);
+            builder = initial_member_of_three(builder, ip.into(), 0);
         }
         let node = builder.start().await.expect("the node starts");
         let bind = || TcpListener::bind((ip, 0)).expect("the address is this test's alone");
@@ -117,7 +117,14 @@ impl TestServer {
         let client = node.client();
         let server = Server::start(listeners, client.clone(), metrics, &options);
         let server = server.expect("the server starts");
-        TestServer { address, metrics: metrics_address, client, server, node, _folder: folder }
+        TestServer {
+            address,
+            metrics: metrics_address,
+            client,
+            server,
+            node,
+            _directory: directory,
+        }
     }
 
     /// A connection to it.
@@ -149,10 +156,10 @@ impl TestServer {
 }
 
 /// Makes a node one of three members that found a cluster.
-fn founder_of_three(mut builder: NodeBuilder, ip: IpAddr, member: usize) -> NodeBuilder {
+fn initial_member_of_three(mut builder: NodeBuilder, ip: IpAddr, member: usize) -> NodeBuilder {
     let members = [("default", 2380), ("away", 2381), ("gone", 2382)];
     for (name, port) in members {
-        builder = builder.founder(name, [format!("http://{ip}:{port}")]);
+        builder = builder.initial_member(name, [format!("http://{ip}:{port}")]);
     }
     let (name, port) = members[member];
     builder.name(name).listen_peer(SocketAddr::from((ip, port)))

@@ -4,7 +4,7 @@ use balsa::driver::apply_worker::ApplyWorker;
 use balsa::driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
 use balsa::driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
 use raft_core::{
-    Entry, Event, Incarnation, Index, Membership, NodeId, Position, Refusal, RequestId,
+    Entry, Event, Incarnation, Index, Membership, NodeId, Position, Rejection, RequestId,
     SnapshotMeta, Term, Ticket,
 };
 use raft_storage::StateMachine;
@@ -148,13 +148,13 @@ fn a_forwarded_write_is_not_done_once_an_entry_of_a_later_term_is_applied() {
 }
 
 #[test]
-fn a_refused_forwarded_write_is_not_done() {
+fn a_rejected_forwarded_write_is_not_done() {
     let mut fixture = Fixture::new();
     let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
-    let reason = Refusal::NotLeader;
+    let reason = Rejection::NotLeader;
     let answers =
-        fixture.run(vec![forwarded, ApplyItem::ForwardRefused { ticket: Ticket(1), reason }]);
-    assert_eq!(answers, [(1, Err(RequestError::NotDone(NotDone::Refused(reason))))]);
+        fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
+    assert_eq!(answers, [(1, Err(RequestError::NotDone(NotDone::Rejected(reason))))]);
 }
 
 #[test]

@@ -97,20 +97,20 @@ fn many_writes_share_a_sync() {
 }
 
 #[test]
-fn requests_beyond_the_limit_are_refused_and_all_others_answered() {
+fn requests_beyond_the_limit_are_rejected_and_all_others_answered() {
     let mut cluster = Cluster::new(3, 3, Limits::default());
     let leader = cluster.leader();
     let calls: Vec<CallId> = (0..ADMITTED_REQUESTS).map(|_| cluster.write(leader, "x")).collect();
     let deadline = cluster.now.after(Duration::from_secs(1));
-    let refused = cluster.driver(leader).submit(CallId(999), deadline, RequestBody::Read);
-    assert_eq!(refused.expect_err("there is no room").requests, ADMITTED_REQUESTS);
+    let rejected = cluster.driver(leader).submit(CallId(999), deadline, RequestBody::Read);
+    assert_eq!(rejected.expect_err("there is no room").requests, ADMITTED_REQUESTS);
     for call in calls {
         assert!(cluster.answer(leader, call).is_ok());
     }
     assert_eq!(cluster.driver(leader).pending_calls(), 0, "all are answered");
 }
 
-/// A storage id identifies the data folder of a member. In these tests it is equal to the id of the
+/// A storage id identifies the data directory of a member. In these tests it is equal to the id of the
 /// node.
 #[test]
 fn storage_ids_are_recorded_when_members_first_connect() {
@@ -147,8 +147,8 @@ fn an_isolated_leader_answers_a_write_only_when_its_outcome_is_known() {
     });
     assert!(!cluster.answers.contains_key(&(old, lost)), "the write has no outcome yet");
     cluster.cut_links.clear();
-    let refused = cluster.answer(old, lost);
-    assert_eq!(refused, Err(RequestError::NotDone(NotDone::Replaced)));
+    let rejected = cluster.answer(old, lost);
+    assert_eq!(rejected, Err(RequestError::NotDone(NotDone::Replaced)));
     converge(&mut cluster);
     assert!(cluster.texts(old).iter().all(|(_, text)| text != "lost"));
 }
@@ -227,7 +227,7 @@ fn a_change_of_membership_is_answered_when_it_is_committed() {
     let again = cluster.ask(leader, RequestBody::ChangeMembership(change));
     assert!(matches!(
         cluster.answer(leader, again),
-        Err(RequestError::NotDone(NotDone::Refused(_)))
+        Err(RequestError::NotDone(NotDone::Rejected(_)))
     ));
 }
 

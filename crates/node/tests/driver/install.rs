@@ -9,7 +9,7 @@ use balsa::driver::recovery::{Recovered, Stores, recover};
 use balsa::driver::request::{CallId, NotDone, RequestError, Waiter};
 use balsa::driver::{DriverLimits, Fatal, Worker};
 use raft_core::{
-    Ballot, Event, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
+    Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
     Time, TransferId, Write, WriteOp, WriteSeq,
 };
 use raft_storage::memory::MemoryDisk;
@@ -26,7 +26,7 @@ const ID: TransferId = TransferId { incarnation: Incarnation(5), counter: 1 };
 /// Its entries 3 and 4 differ from those of the cluster.
 const COVERED: u64 = 20;
 /// The vote that the node writes after the installation.
-const VOTE: Ballot = Ballot { term: Term(8), vote: Some(NodeId(3)) };
+const VOTE: HardState = HardState { term: Term(8), vote: Some(NodeId(3)) };
 
 fn bootstrap() -> SnapshotMeta {
     SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), SENDER]))
@@ -40,8 +40,9 @@ fn disks_behind(seed: u64) -> Disks {
     machine.apply(&entries[..2], &|_| true, &mut Vec::new()).expect("applies");
     machine.flush().expect("the disk works");
     take_snapshot(&mut machine, snapshots.as_ref());
-    let ballot = Ballot { term: Term(3), vote: None };
-    log.write(&[LogWrite::Ballot(ballot), LogWrite::Append(entries)]).expect("the disk works");
+    let hard_state = HardState { term: Term(3), vote: None };
+    log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)])
+        .expect("the disk works");
     disks
 }
 
@@ -79,11 +80,11 @@ impl Workers {
         let reader = log.reader();
         let own = (NodeId(1), Incarnation(1));
         let mut inboxes = Inboxes::default();
-        let ballot = WriteOp::Ballot(Ballot { term: Term(7), vote: Some(SENDER) });
+        let hard_state = WriteOp::HardState(HardState { term: Term(7), vote: Some(SENDER) });
         let install = WriteOp::Install { from: SENDER, id: ID, meta };
-        let vote = WriteOp::Ballot(VOTE);
+        let vote = WriteOp::HardState(VOTE);
         let later = WriteOp::Append(vec![entry(VOTE.term.0, COVERED + 1, "later")]);
-        for (seq, op) in (1..).zip([ballot, install, vote, later]) {
+        for (seq, op) in (1..).zip([hard_state, install, vote, later]) {
             inboxes.log.writes.push_back(Write { seq: WriteSeq(seq), op });
         }
         inboxes.apply.items.push_back(ApplyItem::Entries(vec![entry(1, 3, "old")]));
@@ -171,11 +172,12 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
         assert_eq!(stores.machine.texts().len() as u64, COVERED, "{context}");
         assert_eq!(saved.snapshot.0, COVERED, "{context}");
         assert_eq!(purge_bound.index().0, COVERED, "{context}");
-        let has_later = saved.ballot == VOTE && saved.log.last() == Position::new(8, COVERED + 1);
-        assert!(has_later || !acknowledged.later_writes, "{context}: {:?}", saved.ballot);
+        let has_later =
+            saved.hard_state == VOTE && saved.log.last() == Position::new(8, COVERED + 1);
+        assert!(has_later || !acknowledged.later_writes, "{context}: {:?}", saved.hard_state);
         assert!(
-            saved.ballot.term >= Term(7),
-            "{context}: the ballot before the installation is kept"
+            saved.hard_state.term >= Term(7),
+            "{context}: the hard state before the installation is kept"
         );
     } else {
         assert!(!acknowledged.new_log, "{context}: an acknowledged installation is lost");

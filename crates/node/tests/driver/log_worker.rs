@@ -6,7 +6,7 @@ use balsa::driver::log_worker::LogWorker;
 use balsa::driver::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Event, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term,
+    Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term,
     TransferId, Write, WriteOp, WriteSeq,
 };
 use raft_storage::Chunk;
@@ -38,8 +38,8 @@ fn inbox(first: u64, ops: Vec<WriteOp>) -> LogInbox {
     LogInbox { writes: writes.collect(), ..LogInbox::default() }
 }
 
-fn ballot(term: u64) -> WriteOp {
-    WriteOp::Ballot(Ballot { term: Term(term), vote: None })
+fn hard_state(term: u64) -> WriteOp {
+    WriteOp::HardState(HardState { term: Term(term), vote: None })
 }
 
 fn append(term: u64, index: u64) -> WriteOp {
@@ -55,7 +55,7 @@ fn all_waiting_writes_are_one_group() {
     let disks = Disks::new(1, bootstrap());
     let mut worker = worker(&disks);
     let mut out = Output::<()>::new();
-    let mut inbox = inbox(1, vec![ballot(1), append(1, 1), append(1, 2), append(1, 3)]);
+    let mut inbox = inbox(1, vec![hard_state(1), append(1, 1), append(1, 2), append(1, 3)]);
     assert!(worker.has_work(&inbox));
     worker.run(&mut inbox, &mut out).expect("the disk works");
     assert_eq!(*disks.groups.lock().expect("no thread panicked"), [4]);
@@ -71,7 +71,7 @@ fn the_idle_work_of_the_log_is_done_once_after_each_write() {
     assert!(worker.has_idle_work(&none), "the log may have work after a start");
     worker.idle(&none).expect("the disk works");
     assert!(!worker.has_idle_work(&none), "nothing was written since the last time");
-    let mut inbox = inbox(1, vec![ballot(1)]);
+    let mut inbox = inbox(1, vec![hard_state(1)]);
     worker.run(&mut inbox, &mut Output::<()>::new()).expect("the disk works");
     assert!(worker.has_idle_work(&inbox));
     worker.idle(&inbox).expect("the disk works");
@@ -99,10 +99,10 @@ fn the_log_gets_the_commit_index_with_a_write_or_when_idle() {
 #[test]
 fn a_vote_is_written() {
     let disks = Disks::new(1, bootstrap());
-    let ballot = Ballot { term: Term(3), vote: Some(NodeId(2)) };
-    let mut inbox = inbox(1, vec![WriteOp::Ballot(ballot)]);
+    let hard_state = HardState { term: Term(3), vote: Some(NodeId(2)) };
+    let mut inbox = inbox(1, vec![WriteOp::HardState(hard_state)]);
     worker(&disks).run(&mut inbox, &mut Output::<()>::new()).expect("the disk works");
-    assert_eq!(disks.open_log().recovered().ballot, ballot);
+    assert_eq!(disks.open_log().recovered().hard_state, hard_state);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn an_installation_is_a_group_of_its_own() {
         MAX_UNFLUSHED_BYTES,
     );
     let mut out = Output::<()>::new();
-    let mut inbox = inbox(1, vec![ballot(1), append(1, 1), install(9), append(1, 10)]);
+    let mut inbox = inbox(1, vec![hard_state(1), append(1, 1), install(9), append(1, 10)]);
 
     worker.run(&mut inbox, &mut out).expect("the disks work");
     let persisted = |seq| Event::Persisted(WriteSeq(seq));

@@ -34,7 +34,7 @@ fn cluster_with_leader(seed: u64) -> (Cluster, NodeId, [NodeId; 2]) {
 
 fn term(cluster: &Cluster) -> Term {
     let drivers = cluster.nodes.values().filter_map(|node| node.driver.as_ref());
-    drivers.map(|driver| driver.status().ballot.term).max().expect("a node runs")
+    drivers.map(|driver| driver.status().hard_state.term).max().expect("a node runs")
 }
 
 fn write(cluster: &mut Cluster, id: NodeId, text: &str) {

@@ -4,8 +4,8 @@
 use balsa::driver::request::{Answer, CallId, Done, RequestBody};
 use balsa::driver::{Driver, DriverConfig, OpenError};
 use raft_core::{
-    Ballot, Config, Entry, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta, Term,
-    Time,
+    Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
+    Term, Time,
 };
 use raft_storage::{LogWrite, StateMachine};
 
@@ -18,12 +18,12 @@ const OWN: NodeId = NodeId(1);
 /// The disks of one of three members. It has seven entries, and knows that the first five are
 /// committed.
 fn survivor() -> Disks {
-    let founders = Membership::of_voters([1, 2, 3].map(NodeId));
-    let disks = Disks::new(1, SnapshotMeta::bootstrap(founders));
+    let initial_members = Membership::of_voters([1, 2, 3].map(NodeId));
+    let disks = Disks::new(1, SnapshotMeta::bootstrap(initial_members));
     let mut stores = disks.open();
-    let ballot = Ballot { term: Term(2), vote: Some(NodeId(3)) };
+    let hard_state = HardState { term: Term(2), vote: Some(NodeId(3)) };
     let entries: Vec<Entry> = (1..=7).map(|index| entry(2, index, "x")).collect();
-    let written = [LogWrite::Ballot(ballot), LogWrite::Append(entries.clone())];
+    let written = [LogWrite::HardState(hard_state), LogWrite::Append(entries.clone())];
     stores.log.write(&written).expect("the disk works");
     stores.machine.apply(&entries[..5], &|_| true, &mut Vec::new()).expect("the disk works");
     stores.machine.flush().expect("the disk works");
@@ -74,7 +74,7 @@ fn a_second_start_with_the_flag_appends_nothing() {
 #[test]
 fn a_node_without_a_membership_cannot_become_a_cluster() {
     let disks = Disks::new(1, SnapshotMeta::default());
-    let refused = open(&disks, true).err().expect("it has not joined yet");
-    assert!(matches!(refused, OpenError::NotAMember(OWN)), "{refused}");
+    let rejected = open(&disks, true).err().expect("it has not joined yet");
+    assert!(matches!(rejected, OpenError::NotAMember(OWN)), "{rejected}");
     open(&disks, false).expect("it waits for a leader");
 }

@@ -9,10 +9,12 @@ use balsa::driver::request::{
 };
 use raft_core::{
     Body, Config, Event, Health, Ignored, Incarnation, Index, Membership, Message, NodeId, Raft,
-    Refusal, RequestId, Round, Saved, SnapshotMeta, StopReason, Term, Ticket, Time, WriteOp,
+    Rejection, RequestId, Round, Saved, SnapshotMeta, StopReason, Term, Ticket, Time, WriteOp,
     WriteSeq,
 };
-use raft_net::{ForwardOutcome, ForwardRefusal, Frame, FrameBody, HandshakeError, TransportEvent};
+use raft_net::{
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
+};
 
 use crate::support::journal::{Reply, command};
 
@@ -106,7 +108,7 @@ fn a_message_in_the_name_of_another_peer_is_ignored() {
     let mut worker = worker();
     let out = receive(&mut worker, message(NodeId(3), Body::HigherTerm));
     assert_eq!(ignored(&out), [Ignored::Misdirected]);
-    assert_eq!(worker.status().ballot.term, Term(0));
+    assert_eq!(worker.status().hard_state.term, Term(0));
 }
 
 #[test]
@@ -128,23 +130,24 @@ fn a_node_stops_only_if_a_peer_says_that_it_was_removed() {
         (false, removed(), None),
         (true, other, None),
     ] {
-        let refused = TransportEvent::Refused { peer: PEER, by_peer, error };
-        assert_eq!(receive(&mut worker(), refused).outgoing.stop, stop);
+        let rejected = TransportEvent::Rejected { peer: PEER, by_peer, error };
+        assert_eq!(receive(&mut worker(), rejected).outgoing.stop, stop);
     }
 }
 
 #[test]
-fn refusals_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
-    let refused = |incarnation| {
+fn rejections_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
+    let rejected = |incarnation| {
         let request = RequestId { node: NODE, incarnation, counter: 4 };
-        let outcome = ForwardOutcome::Refused { reason: ForwardRefusal::Overloaded, leader: None };
+        let outcome =
+            ForwardOutcome::Rejected { reason: ForwardRejection::Overloaded, leader: None };
         receive(&mut worker(), frame(FrameBody::ForwardReply { request, outcome }))
     };
-    let (ticket, reason) = (Ticket(4), Refusal::Overloaded);
-    let out = refused(INCARNATION);
-    assert_eq!(out.apply, [ApplyItem::ForwardRefused { ticket, reason }]);
-    let out = refused(Incarnation(6));
-    assert_eq!((out.apply, ignored(&refused(Incarnation(6)))), (vec![], vec![Ignored::Stale]));
+    let (ticket, reason) = (Ticket(4), Rejection::Overloaded);
+    let out = rejected(INCARNATION);
+    assert_eq!(out.apply, [ApplyItem::ForwardRejected { ticket, reason }]);
+    let out = rejected(Incarnation(6));
+    assert_eq!((out.apply, ignored(&rejected(Incarnation(6)))), (vec![], vec![Ignored::Stale]));
 }
 
 #[test]
@@ -172,7 +175,7 @@ fn a_stop_answers_all_waiting_and_new_requests() {
 }
 
 #[test]
-fn a_command_larger_than_a_frame_is_refused() {
+fn a_command_larger_than_a_frame_is_rejected() {
     let (mut worker, now) = leader();
     let write = |bytes| RequestBody::Write { format: 1, payload: vec![0; bytes].into() };
     let answers = results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES + 1)));
@@ -223,20 +226,20 @@ fn the_error_of_a_follower_says_whether_there_is_a_leader() {
         message(PEER, Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None }),
     );
     let answers = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
-    let refused = NotDone::Refused(Refusal::NotLeader);
-    assert_eq!(answers, [Err(RequestError::NotDone(refused))]);
+    let rejected = NotDone::Rejected(Rejection::NotLeader);
+    assert_eq!(answers, [Err(RequestError::NotDone(rejected))]);
 }
 
 #[test]
-fn a_leader_refuses_a_write_that_was_forwarded_in_another_term() {
+fn a_leader_rejects_a_write_that_was_forwarded_in_another_term() {
     let (mut worker, now) = leader();
     for (counter, term) in [(1, Term(0)), (2, Term(2))] {
         let request = RequestId { node: PEER, incarnation: Incarnation(1), counter };
         let forward = FrameBody::Forward { term, request, format: 1, payload: command("a") };
         let out = receive_at(&mut worker, now, frame(forward));
         assert!(out.writes.is_empty());
-        let outcome = ForwardOutcome::Refused {
-            reason: ForwardRefusal::NotLeader,
+        let outcome = ForwardOutcome::Rejected {
+            reason: ForwardRejection::NotLeader,
             leader: worker.status().leader,
         };
         assert_eq!(
@@ -247,11 +250,11 @@ fn a_leader_refuses_a_write_that_was_forwarded_in_another_term() {
 }
 
 #[test]
-fn a_follower_refuses_forwarded_writes() {
+fn a_follower_rejects_forwarded_writes() {
     let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
     let forward = FrameBody::Forward { term: Term(1), request, format: 1, payload: command("a") };
     let out = receive(&mut worker(), frame(forward));
-    let outcome = ForwardOutcome::Refused { reason: ForwardRefusal::NotLeader, leader: None };
+    let outcome = ForwardOutcome::Rejected { reason: ForwardRejection::NotLeader, leader: None };
     let reply = Frame::new(FrameBody::ForwardReply { request, outcome });
     assert_eq!(out.outgoing.frames, [(PEER, reply)]);
 }
@@ -277,7 +280,7 @@ fn a_request_after_its_deadline_or_the_stop_is_not_done() {
     let answers = results(submit(&mut worker, now, now, write.clone()));
     assert_eq!(answers, [Err(RequestError::NotDone(NotDone::TimedOut))]);
     let error = HandshakeError::Removed { member: NODE.0 };
-    receive_at(&mut worker, now, TransportEvent::Refused { peer: PEER, by_peer: true, error });
+    receive_at(&mut worker, now, TransportEvent::Rejected { peer: PEER, by_peer: true, error });
     let answers = results(submit(&mut worker, now, Time::NEVER, write));
     assert_eq!(answers, [Err(RequestError::NotDone(NotDone::Stopping))]);
 }
@@ -295,10 +298,10 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
     assert_eq!(answers, [Err(RequestError::Unknown(Unknown::TimedOut))]);
 }
 
-/// A leader records the id of each member's data folder in the membership. It must not change the
+/// A leader records the id of each member's data directory in the membership. It must not change the
 /// membership before it has committed an entry of its term.
 #[test]
-fn storage_ids_are_proposed_again_some_time_after_a_refusal() {
+fn storage_ids_are_proposed_again_some_time_after_a_rejection() {
     let (mut worker, now) = elected();
     let incarnation = Incarnation(1);
     let connected = TransportEvent::PeerConnected { peer: PEER, incarnation, storage_id: 22 };
@@ -316,7 +319,7 @@ fn storage_ids_are_proposed_again_some_time_after_a_refusal() {
 fn a_leader_that_stops_does_not_change_the_membership() {
     let (mut worker, now) = leader();
     let error = HandshakeError::Removed { member: NODE.0 };
-    receive_at(&mut worker, now, TransportEvent::Refused { peer: PEER, by_peer: true, error });
+    receive_at(&mut worker, now, TransportEvent::Rejected { peer: PEER, by_peer: true, error });
     let incarnation = Incarnation(1);
     let connected = TransportEvent::PeerConnected { peer: PEER, incarnation, storage_id: 22 };
     assert_eq!(receive_at(&mut worker, now, connected).writes, []);

@@ -3,7 +3,7 @@
 use balsa::driver::recovery::{Stores, recover};
 use balsa::driver::{Driver, DriverConfig, OpenError, Worker, Workers};
 use raft_core::{
-    Ballot, Config, Entry, Incarnation, Index, Membership, NodeId, Position, RestoreError,
+    Config, Entry, HardState, Incarnation, Index, Membership, NodeId, Position, RestoreError,
     SnapshotMeta, Term, Time,
 };
 use raft_storage::memory::MemoryDisk;
@@ -24,8 +24,8 @@ fn entries(term: u64, last: u64) -> Vec<Entry> {
 fn disks(log: &[LogWrite], applied: &[Entry]) -> Disks {
     let disks = Disks::new(1, bootstrap());
     let mut stores = disks.open();
-    let ballot = LogWrite::Ballot(Ballot { term: Term(2), vote: None });
-    stores.log.write(&[ballot]).expect("the disk works");
+    let hard_state = LogWrite::HardState(HardState { term: Term(2), vote: None });
+    stores.log.write(&[hard_state]).expect("the disk works");
     stores.log.write(log).expect("the disk works");
     if !applied.is_empty() {
         stores.machine.apply(applied, &|_| true, &mut Vec::new()).expect("the disk works");
@@ -69,7 +69,7 @@ fn a_new_node_starts() {
 }
 
 #[test]
-fn limits_above_the_size_of_a_message_are_refused() {
+fn limits_above_the_size_of_a_message_are_rejected() {
     let disks = Disks::new(1, bootstrap());
     let mut largest = config();
     largest.raft.limits.message_entries = 65_536;
@@ -77,7 +77,7 @@ fn limits_above_the_size_of_a_message_are_refused() {
     largest.limits.snapshot_chunk_bytes = 4 << 20;
     start_with(&disks, &largest).expect("the largest allowed limits");
 
-    let refused = |set: fn(&mut DriverConfig)| {
+    let rejected = |set: fn(&mut DriverConfig)| {
         let mut config = largest.clone();
         set(&mut config);
         start_with(&disks, &config).expect_err("a limit is too large").to_string()
@@ -100,7 +100,7 @@ fn limits_above_the_size_of_a_message_are_refused() {
             "snapshot_chunk_bytes must be from 1 to 4194304, not 0",
         ),
     ] {
-        assert_eq!(refused(set), format!("invalid configuration: {words}"));
+        assert_eq!(rejected(set), format!("invalid configuration: {words}"));
     }
 }
 
@@ -143,7 +143,7 @@ fn entries_are_read_from_the_log_only_as_fast_as_they_are_applied() {
 }
 
 #[test]
-fn a_state_ahead_of_its_log_is_refused() {
+fn a_state_ahead_of_its_log_is_rejected() {
     let disks = disks(&[LogWrite::Append(entries(1, 5))], &entries(1, 6));
     let error = start(&disks).expect_err("entry 6 was synced once");
     let expected = RestoreError::StateAheadOfLog { applied: Index(6), last: Index(5) };
@@ -152,7 +152,7 @@ fn a_state_ahead_of_its_log_is_refused() {
 }
 
 #[test]
-fn a_log_that_begins_too_late_is_refused() {
+fn a_log_that_begins_too_late_is_rejected() {
     let disks = disks(&[LogWrite::Append(entries(1, 9)), purge(5)], &entries(1, 3));
     let error = start(&disks).expect_err("entries 4 and 5 are missing");
     let expected = RestoreError::LogBeginsTooLate { applied: Index(3), first: Index(6) };
@@ -198,7 +198,7 @@ fn an_old_mark_of_an_installation_does_not_delete_later_entries() {
 }
 
 #[test]
-fn a_log_without_its_snapshot_is_refused() {
+fn a_log_without_its_snapshot_is_rejected() {
     let log = [LogWrite::Append(entries(1, 9)), purge(5)];
     let without_snapshot = disks(&log, &entries(1, 7));
     let error = start(&without_snapshot).expect_err("entries up to 5 are in no snapshot");
@@ -210,7 +210,7 @@ fn a_log_without_its_snapshot_is_refused() {
 }
 
 #[test]
-fn a_state_of_another_log_is_refused() {
+fn a_state_of_another_log_is_rejected() {
     let disks = disks(&[LogWrite::Append(entries(1, 9))], &entries(2, 4));
     let error = start(&disks).expect_err("entry 4 is of term 1");
     let applied = Position::new(2, 4);

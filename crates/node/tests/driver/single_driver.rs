@@ -59,7 +59,7 @@ fn a_run_has_no_visible_effect_before_it_ends() {
     driver.deliver(message(9, Body::HigherTerm));
     driver.run(Worker::Raft, Time(0)).expect("nothing is done");
     driver.begin(Worker::Raft, Time(0)).expect("nothing is done");
-    assert_eq!(driver.status().ballot.term, Term(1));
+    assert_eq!(driver.status().hard_state.term, Term(1));
     assert!(driver.take_outgoing().notices.is_empty());
     assert!(!driver.has_work(Worker::Log, Time(0)));
 
@@ -79,7 +79,7 @@ fn an_idle_driver_does_all_upkeep() {
         assert_eq!(driver.machine().upkeep, left);
     }
     assert!(!driver.has_idle_work());
-    // After a write of a ballot, the log has idle work again. The state machine has none.
+    // After a write of a hard state, the log has idle work again. The state machine has none.
     driver.deliver(message(9, Body::HigherTerm));
     driver.run(Worker::Raft, Time(0)).expect("it does no I/O");
     driver.run(Worker::Log, Time(0)).expect("the disk works");

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::{free_address, until};
 
 pub struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     addresses: Vec<(String, SocketAddr)>,
     pub nodes: BTreeMap<String, Node>,
 }
@@ -28,8 +28,8 @@ impl Cluster {
         with: impl Fn(&str, NodeBuilder) -> NodeBuilder,
     ) -> Cluster {
         let addresses: Vec<_> = (1..=size).map(|n| (format!("n{n}"), free_address())).collect();
-        let folder = TempDir::new().unwrap();
-        let mut cluster = Cluster { folder, addresses, nodes: BTreeMap::new() };
+        let directory = TempDir::new().unwrap();
+        let mut cluster = Cluster { directory, addresses, nodes: BTreeMap::new() };
         for name in cluster.names() {
             let node = with(&name, cluster.builder(&name)).start().await.expect("the node starts");
             cluster.nodes.insert(name, node);
@@ -44,13 +44,13 @@ impl Cluster {
     fn builder(&self, name: &str) -> NodeBuilder {
         let mut builder = Node::builder()
             .name(name)
-            .data_dir(self.folder.path().join(name))
+            .data_dir(self.directory.path().join(name))
             .state_in_memory()
             .heartbeat_interval(Duration::from_millis(50))
             .election_timeout(Duration::from_millis(500));
-        for (founder, address) in &self.addresses {
-            builder = builder.founder(founder, [format!("http://{address}")]);
-            if founder == name {
+        for (initial_member, address) in &self.addresses {
+            builder = builder.initial_member(initial_member, [format!("http://{address}")]);
+            if initial_member == name {
                 builder = builder.listen_peer(*address);
             }
         }
@@ -131,7 +131,7 @@ async fn a_stopped_leader_is_replaced_and_catches_up_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lost_its_folder_is_refused() {
+async fn a_member_that_lost_its_directory_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.nodes["n1"].client();
     client.put("a", "1").await.unwrap();
@@ -142,7 +142,7 @@ async fn a_member_that_lost_its_folder_is_refused() {
     .await;
     cluster.assert_equal().await;
     cluster.stop("n3").await;
-    std::fs::remove_dir_all(cluster.folder.path().join("n3")).unwrap();
+    std::fs::remove_dir_all(cluster.directory.path().join("n3")).unwrap();
     match cluster.builder("n3").start().await {
         Err(StartError::WasThereBefore { .. }) => {}
         Err(error) => panic!("{error}"),

@@ -32,7 +32,7 @@ struct Resources {
 
 impl Resources {
     fn now() -> Resources {
-        let count = |folder| fs::read_dir(folder).expect("there is /proc").count();
+        let count = |directory| fs::read_dir(directory).expect("there is /proc").count();
         let status = fs::read_to_string("/proc/self/status").expect("there is /proc");
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = resident.and_then(|rest| rest.trim().strip_suffix(" kB"));
@@ -45,12 +45,12 @@ impl Resources {
 }
 
 /// A node that listens for peers.
-fn builder(folder: &Path) -> NodeBuilder {
+fn builder(directory: &Path) -> NodeBuilder {
     let address = free_address();
     Node::builder()
         .name("a")
-        .data_dir(folder)
-        .founder("a", [format!("http://{address}")])
+        .data_dir(directory)
+        .initial_member("a", [format!("http://{address}")])
         .listen_peer(address)
 }
 
@@ -67,35 +67,35 @@ async fn run_node(builder: NodeBuilder) {
 }
 
 async fn run_node_in_memory() {
-    let folder = TempDir::new().expect("a folder");
-    run_node(builder(folder.path()).state_in_memory()).await;
+    let directory = TempDir::new().expect("a directory");
+    run_node(builder(directory.path()).state_in_memory()).await;
 }
 
-/// The open files of this process in a folder.
-fn open_files(folder: &Path) -> Vec<PathBuf> {
-    let folder = folder.canonicalize().expect("it is there");
+/// The open files of this process in a directory.
+fn open_files(directory: &Path) -> Vec<PathBuf> {
+    let directory = directory.canonicalize().expect("it is there");
     let descriptors = fs::read_dir("/proc/self/fd").expect("there is /proc");
     let files = descriptors.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-    files.filter(|file| file.starts_with(&folder)).collect()
+    files.filter(|file| file.starts_with(&directory)).collect()
 }
 
 #[tokio::test]
-async fn a_folder_is_free_as_soon_as_its_node_has_stopped() {
-    let folder = TempDir::new().expect("a folder");
+async fn a_directory_is_free_as_soon_as_its_node_has_stopped() {
+    let directory = TempDir::new().expect("a directory");
     for _ in 0..RUNS {
-        run_node(builder(folder.path())).await;
-        assert_eq!(open_files(folder.path()), Vec::<PathBuf>::new());
+        run_node(builder(directory.path())).await;
+        assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }
 }
 
 #[tokio::test]
-async fn a_folder_is_free_as_soon_as_a_start_has_failed() {
-    let folder = TempDir::new().expect("a folder");
+async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
+    let directory = TempDir::new().expect("a directory");
     for _ in 0..RUNS {
         let no_transport = Box::new(|_, _, _: &_| Err(io::ErrorKind::AddrInUse.into()));
-        let started = Node::builder().data_dir(folder.path()).transport(no_transport).start();
+        let started = Node::builder().data_dir(directory.path()).transport(no_transport).start();
         assert!(started.await.is_err());
-        assert_eq!(open_files(folder.path()), Vec::<PathBuf>::new());
+        assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }
 }
 

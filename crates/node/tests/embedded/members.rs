@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa::replica::Ending;
-use balsa::{ChangeRefusal, Consistency, Error, Node, NodeBuilder, StartError};
+use balsa::{ChangeRejection, Consistency, Error, Node, NodeBuilder, StartError};
 use raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
 use raft_storage::files::OsFiles;
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
@@ -17,15 +17,15 @@ use super::{free_address, until};
 /// purged when a new member joins.
 const SNAPSHOT_ENTRIES: u64 = 50;
 
-fn builder(folder: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
+fn builder(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
     Node::builder()
         .name(name)
-        .data_dir(folder.path().join(name))
+        .data_dir(directory.path().join(name))
         .state_in_memory()
         .snapshot_entries(SNAPSHOT_ENTRIES)
         .heartbeat_interval(Duration::from_millis(50))
         .election_timeout(Duration::from_millis(500))
-        .founder(name, [url(address)])
+        .initial_member(name, [url(address)])
         .listen_peer(address)
 }
 
@@ -49,15 +49,15 @@ async fn until_equal(one: &Node, two: &Node) {
 /// the start fails and says what to do. If none answers, the member starts; it can still join
 /// with `join_existing` later.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_member_started_as_a_founder_reports_the_running_cluster() {
-    let folder = TempDir::new().expect("a temporary folder");
+async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster() {
+    let directory = TempDir::new().expect("a temporary directory");
     let (first, second) = (free_address(), free_address());
-    let founder = || builder(&folder, "n1", first);
-    let new_member = || builder(&folder, "n2", second).founder("n1", [url(first)]);
-    let one = founder().start().await.expect("the first one starts");
+    let initial_member = || builder(&directory, "n1", first);
+    let new_member = || builder(&directory, "n2", second).initial_member("n1", [url(first)]);
+    let one = initial_member().start().await.expect("the first one starts");
     one.client().put("colour", "green").await.expect("the write is done");
 
-    let message = |refused: Option<StartError>| refused.expect("the cluster runs").to_string();
+    let message = |rejected: Option<StartError>| rejected.expect("the cluster runs").to_string();
     let why = message(new_member().start().await.err());
     assert!(why.contains("runs already") && why.contains("kvctl member add n2"), "{why}");
     let added = one.client().member_add([url(second)], true).await.expect("it is added").0;
@@ -68,7 +68,7 @@ async fn a_new_member_started_as_a_founder_reports_the_running_cluster() {
     let two = new_member().start().await.expect("no member answers");
     assert_ne!(own_id(&two), added.id);
     two.stop().await;
-    let one = founder().start().await.expect("it starts again");
+    let one = initial_member().start().await.expect("it starts again");
     one.client().ready().await.expect("it is the only voter");
     let two = new_member().join_existing().start().await.expect("it joins");
     assert_eq!(own_id(&two), added.id);
@@ -81,11 +81,11 @@ async fn a_new_member_started_as_a_founder_reports_the_running_cluster() {
     until_equal(&one, &two).await;
 }
 
-/// A member with an empty log may still have voted, so its folder must not be cleared. Only the
-/// folder of a removed member is cleared, even if another member now has its URL.
+/// A member with an empty log may still have voted, so its directory must not be cleared. Only the
+/// directory of a removed member is cleared, even if another member now has its URL.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_folder_of_a_removed_member_is_cleared() {
-    let home = TempDir::new().expect("a temporary folder");
+async fn only_the_directory_of_a_removed_member_is_cleared() {
+    let home = TempDir::new().expect("a temporary directory");
     let (first, second) = (free_address(), free_address());
     let one = builder(&home, "n1", first).start().await.expect("the first one starts");
     let client = one.client();
@@ -95,12 +95,13 @@ async fn only_the_folder_of_a_removed_member_is_cleared() {
 
     // Member 7 is not known to the running member; it may have been added meanwhile.
     for (owner, expected) in [(NodeId(7), NodeId(7)), (removed.id, added.id)] {
-        let folder = TempDir::new().expect("a temporary folder");
-        let files = OsFiles::new(folder.path().join("n2/log")).expect("a folder");
+        let directory = TempDir::new().expect("a temporary directory");
+        let files = OsFiles::new(directory.path().join("n2/log")).expect("a directory");
         let cluster = client.header().cluster;
         let config = SegmentsConfig::new(owner, cluster, 1, SnapshotMeta::default());
         drop(SegmentLog::open(Arc::new(files), config).expect("a log"));
-        let two = builder(&folder, "n2", second).founder("n1", [url(first)]).join_existing();
+        let two =
+            builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
         let two = two.start().await.expect("it starts");
         assert_eq!(own_id(&two), expected);
         two.stop().await;
@@ -109,14 +110,15 @@ async fn only_the_folder_of_a_removed_member_is_cleared() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
-    let folder = TempDir::new().expect("a temporary folder");
+    let directory = TempDir::new().expect("a temporary directory");
     let (first, second) = (free_address(), free_address());
-    let one = builder(&folder, "n1", first).start().await.expect("the first one starts");
+    let one = builder(&directory, "n1", first).start().await.expect("the first one starts");
     let client = one.client();
     for number in 0..5 * SNAPSHOT_ENTRIES {
         client.put(format!("key {number}"), "value").await.expect("the write is done");
     }
-    let new_member = || builder(&folder, "n2", second).founder("n1", [url(first)]).join_existing();
+    let new_member =
+        || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
 
     let early = new_member().start().await.err().expect("it was not added");
     assert!(matches!(early, StartError::Join(_)), "{early}");
@@ -135,7 +137,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     })
     .await;
 
-    // A follower refuses requests that only the leader can serve.
+    // A follower rejects requests that only the leader can serve.
     assert_eq!(two.client().move_leader(added.id).await, Err(Error::NotLeader));
     assert_eq!(client.move_leader(NodeId(7)).await, Err(Error::BadTransferee));
     client.move_leader(added.id).await.expect("the leadership is transferred");
@@ -146,19 +148,20 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
     two.client().put("alone", "value").await.expect("the other member works alone");
-    let refused = two.client().member_remove(added.id).await;
-    assert_eq!(refused, Err(Error::Members(ChangeRefusal::LastVoter)));
+    let rejected = two.client().member_remove(added.id).await;
+    assert_eq!(rejected, Err(Error::Members(ChangeRejection::LastVoter)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_moves_to_another_address() {
-    let folder = TempDir::new().expect("a temporary folder");
+    let directory = TempDir::new().expect("a temporary directory");
     let (first, second, elsewhere) = (free_address(), free_address(), free_address());
-    let one = builder(&folder, "n1", first).start().await.expect("the first one starts");
+    let one = builder(&directory, "n1", first).start().await.expect("the first one starts");
     let client = one.client();
     let (added, _) = client.member_add([url(second)], true).await.expect("it is added");
     assert!(added.is_learner);
-    let new_member = |at| builder(&folder, "n2", at).founder("n1", [url(first)]).join_existing();
+    let new_member =
+        |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
     let two = new_member(second).start().await.expect("it joins");
     until_equal(&one, &two).await;
     two.stop().await;
@@ -173,22 +176,23 @@ async fn a_member_moves_to_another_address() {
     until("it is promoted", async || match client.member_promote(added.id).await {
         Ok(members) => members.iter().all(|member| !member.is_learner),
         Err(error) => {
-            assert_eq!(error, Error::Members(ChangeRefusal::LearnerNotReady));
+            assert_eq!(error, Error::Members(ChangeRejection::LearnerNotReady));
             false
         }
     })
     .await;
     let again = client.member_promote(added.id).await;
-    assert_eq!(again, Err(Error::Members(ChangeRefusal::NotLearner)));
+    assert_eq!(again, Err(Error::Members(ChangeRejection::NotLearner)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_cannot_join_if_no_other_member_answers() {
-    let folder = TempDir::new().expect("a temporary folder");
-    let new_member = builder(&folder, "n2", free_address()).founder("n1", [url(free_address())]);
+    let directory = TempDir::new().expect("a temporary directory");
+    let new_member =
+        builder(&directory, "n2", free_address()).initial_member("n1", [url(free_address())]);
     let error = new_member.join_existing().start().await.err().expect("no member answers");
     let text = error.to_string();
     assert!(text.contains("could not retrieve cluster information"), "{text}");
     assert!(text.contains("connection refused"), "{text}");
-    assert!(!folder.path().join("n2/log").exists(), "no log was created");
+    assert!(!directory.path().join("n2/log").exists(), "no log was created");
 }

@@ -27,7 +27,7 @@ struct Sums {
 #[derive(Serialize, Deserialize)]
 enum Change {
     Add(u32),
-    /// A command that cannot be decoded if the note is `None`. Nodes must refuse such a command.
+    /// A command that cannot be decoded if the note is `None`. Nodes must reject such a command.
     Note(#[serde(skip_serializing_if = "Option::is_none")] Option<String>, u32),
 }
 
@@ -46,14 +46,14 @@ impl Replicated for Sums {
 type SumsNode = ReplicatedNode<Sums>;
 
 struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     members: Vec<(String, SocketAddr)>,
 }
 
 impl Cluster {
     fn of(names: &[&str]) -> Cluster {
         let members = names.iter().map(|name| ((*name).to_owned(), free_address())).collect();
-        Cluster { folder: TempDir::new().expect("a folder"), members }
+        Cluster { directory: TempDir::new().expect("a directory"), members }
     }
 
     fn builder(&self, name: &str) -> NodeBuilder<Sums> {
@@ -65,8 +65,8 @@ impl Cluster {
         };
         SumsNode::builder()
             .name(name)
-            .founders(self.members.clone())
-            .data_dir(self.folder.path().join(name))
+            .initial_members(self.members.clone())
+            .data_dir(self.directory.path().join(name))
             .raft_limits(limits)
             .heartbeat_interval(Duration::from_millis(50))
             .election_timeout(Duration::from_millis(500))
@@ -167,8 +167,8 @@ async fn members_can_be_added_and_removed() {
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
     two.write(Change::Add(1)).await.expect("the other one goes on");
-    let refused = two.remove_member(two.id()).await;
-    assert!(matches!(refused, Err(ReplicationError::Refused(_))), "{refused:?}");
+    let rejected = two.remove_member(two.id()).await;
+    assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -187,7 +187,7 @@ async fn a_stopped_leader_is_replaced_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_say_whether_a_command_was_refused_or_not_done() {
+async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     let limits = ClientLimits {
         timeout: Duration::from_millis(300),
         request_bytes: 100,
@@ -198,14 +198,14 @@ async fn errors_say_whether_a_command_was_refused_or_not_done() {
     let node = node.start().await.expect("it starts");
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
-        let refused = node.write(change).await;
-        assert!(matches!(refused, Err(ReplicationError::Refused(_))), "{refused:?}");
+        let rejected = node.write(change).await;
+        assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
     }
     assert_eq!(node.write(Change::Note(Some("x".to_owned()), 1)).await, Ok(1));
-    let refused = node.add_member(free_address()).await;
+    let rejected = node.add_member(free_address()).await;
     assert!(
-        matches!(refused, Err(ReplicationError::Refused(_))),
-        "no member can join a node in memory: {refused:?}"
+        matches!(rejected, Err(ReplicationError::Rejected(_))),
+        "no member can join a node in memory: {rejected:?}"
     );
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));
 

@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::until;
 
-async fn start(folder: &TempDir) -> Node {
-    let builder = Node::builder().data_dir(folder.path().join("data")).state_in_memory();
+async fn start(directory: &TempDir) -> Node {
+    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
     builder.start().await.expect("the node starts")
 }
 
@@ -29,8 +29,8 @@ async fn value(client: &Client, key: &'static str) -> Option<String> {
 
 #[tokio::test]
 async fn writes_can_be_read_and_survive_a_restart() {
-    let folder = TempDir::new().unwrap();
-    let node = start(&folder).await;
+    let directory = TempDir::new().unwrap();
+    let node = start(&directory).await;
     let client = node.client();
     assert_eq!(client.put("a", "1").await.unwrap().revision, 2);
     assert_eq!(client.put("b", "2").await.unwrap().revision, 3);
@@ -39,7 +39,7 @@ async fn writes_can_be_read_and_survive_a_restart() {
     assert_eq!(client.put("c", "3").await, Err(Error::Stopped));
     drop(client);
 
-    let node = start(&folder).await;
+    let node = start(&directory).await;
     let client = node.client();
     assert_eq!(value(&client, "a").await, None);
     assert_eq!(value(&client, "b").await.as_deref(), Some("2"));
@@ -47,7 +47,7 @@ async fn writes_can_be_read_and_survive_a_restart() {
     // This time the node is dropped without a stop.
     drop((node, client));
     let node = loop {
-        let builder = Node::builder().data_dir(folder.path().join("data")).state_in_memory();
+        let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
         match builder.start().await {
             Ok(node) => break node,
             // The threads of the dropped node still run.
@@ -62,11 +62,11 @@ async fn writes_can_be_read_and_survive_a_restart() {
 /// build. This must also work if the log is already purged.
 #[tokio::test]
 async fn a_state_moves_between_memory_and_disk() {
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let limits = Limits { snapshot_entries: 20, trailing_bytes: 0, ..Limits::default() };
     let mut written = 0;
     for in_memory in [true, false, true, false] {
-        let builder = Node::builder().data_dir(folder.path()).raft_limits(limits.clone());
+        let builder = Node::builder().data_dir(directory.path()).raft_limits(limits.clone());
         let builder = if in_memory { builder.state_in_memory() } else { builder };
         let node = builder.start().await.expect("the node starts");
         let client = node.client();
@@ -87,28 +87,28 @@ async fn a_state_moves_between_memory_and_disk() {
 
 #[tokio::test]
 async fn invalid_requests_get_the_errors_of_etcd() {
-    let folder = TempDir::new().unwrap();
-    let node = start(&folder).await;
+    let directory = TempDir::new().unwrap();
+    let node = start(&directory).await;
     let client = node.client();
     assert_eq!(client.put("", "1").await, Err(Error::Request(KvError::EmptyKey)));
     let huge = client.put("a", vec![0; 2 << 20]).await.unwrap_err();
     assert_eq!(huge.to_string(), "etcdserver: request is too large");
     let future = RangeRequest { revision: 99, ..keys(KeyRange::single("a")) };
-    let refused = client.range(future, Consistency::Serializable).await;
-    assert_eq!(refused, Err(Error::Request(KvError::FutureRevision)));
+    let rejected = client.range(future, Consistency::Serializable).await;
+    assert_eq!(rejected, Err(Error::Request(KvError::FutureRevision)));
     let many = TxnRequest {
         success: vec![RequestOp::Put(PutRequest::of("k", "v")); 129],
         ..TxnRequest::default()
     };
-    let refused = client.txn(many, Consistency::Linearizable).await;
-    assert_eq!(refused, Err(Error::Request(KvError::TooManyOps)));
+    let rejected = client.txn(many, Consistency::Linearizable).await;
+    assert_eq!(rejected, Err(Error::Request(KvError::TooManyOps)));
     assert_eq!(client.status().revision, 1, "nothing was written");
 }
 
 #[tokio::test]
 async fn default_ids_are_those_of_etcd() {
-    let folder = TempDir::new().unwrap();
-    let node = start(&folder).await;
+    let directory = TempDir::new().unwrap();
+    let node = start(&directory).await;
     let header = node.client().status().header;
     // etcd computes these ids if it is started without flags.
     let ids_of_etcd = (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32);
@@ -117,8 +117,8 @@ async fn default_ids_are_those_of_etcd() {
 
 #[tokio::test]
 async fn transactions_compactions_and_hashes_work() {
-    let folder = TempDir::new().unwrap();
-    let node = start(&folder).await;
+    let directory = TempDir::new().unwrap();
+    let node = start(&directory).await;
     let client = node.client();
     for number in 0..200 {
         client.put(format!("k{number:03}"), "v").await.unwrap();
@@ -137,16 +137,16 @@ async fn transactions_compactions_and_hashes_work() {
 
     let revision = client.status().revision;
     client.compact(revision, true).await.unwrap();
-    let refused = client.compact(revision, false).await;
-    assert_eq!(refused, Err(Error::Request(KvError::Compacted)));
+    let rejected = client.compact(revision, false).await;
+    assert_eq!(rejected, Err(Error::Request(KvError::Compacted)));
     let hash = client.hash_kv(0).await.unwrap();
     assert_eq!((hash.compact_revision, hash.hash_revision), (revision, revision));
 }
 
 #[tokio::test]
 async fn a_member_publishes_its_name_and_urls() {
-    let folder = TempDir::new().unwrap();
-    let builder = Node::builder().data_dir(folder.path().join("data")).state_in_memory();
+    let directory = TempDir::new().unwrap();
+    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
     let node = builder.client_urls(["http://127.0.0.1:1"]).start().await.unwrap();
     let client = node.client();
     super::until("the URLs are published", async || {
@@ -160,24 +160,24 @@ async fn a_member_publishes_its_name_and_urls() {
 }
 
 #[tokio::test]
-async fn a_folder_in_use_and_invalid_settings_are_refused() {
-    let folder = TempDir::new().unwrap();
-    let _node = start(&folder).await;
-    let builder = Node::builder().data_dir(folder.path().join("data")).state_in_memory();
-    let error = builder.start().await.err().expect("the folder is in use").to_string();
+async fn a_directory_in_use_and_invalid_settings_are_rejected() {
+    let directory = TempDir::new().unwrap();
+    let _node = start(&directory).await;
+    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let error = builder.start().await.err().expect("the directory is in use").to_string();
     assert!(error.contains("another process uses it"), "{error}");
 
-    let other = || Node::builder().data_dir(folder.path().join("other")).state_in_memory();
+    let other = || Node::builder().data_dir(directory.path().join("other")).state_in_memory();
     for (builder, why) in [
-        (other().founder("a", ["http://a:1"]), "\"default\" is not among the members"),
-        (other().founder("default", ["https://a:1"]), "TLS between peers"),
-        (other().founder("default", Vec::<String>::new()), "has no peer URL"),
+        (other().initial_member("a", ["http://a:1"]), "\"default\" is not among the members"),
+        (other().initial_member("default", ["https://a:1"]), "TLS between peers"),
+        (other().initial_member("default", Vec::<String>::new()), "has no peer URL"),
         (
-            other().founder("default", ["http://a:1"]).founder("b", ["http://a:1"]),
+            other().initial_member("default", ["http://a:1"]).initial_member("b", ["http://a:1"]),
             "the same peer URLs",
         ),
         (
-            other().founder("default", ["http://a:1"]).founder("b", ["http://b:1"]),
+            other().initial_member("default", ["http://a:1"]).initial_member("b", ["http://b:1"]),
             "needs an address to listen",
         ),
     ] {
@@ -189,9 +189,9 @@ async fn a_folder_in_use_and_invalid_settings_are_refused() {
 /// Automatic compaction deletes old revisions and keeps the latest values.
 #[tokio::test]
 async fn old_revisions_are_compacted_automatically() {
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let kept = AutoCompaction::Periodic(Duration::from_millis(200));
-    let builder = Node::builder().data_dir(folder.path().join("data")).state_in_memory();
+    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
     let node = builder.auto_compaction(Some(kept)).start().await.expect("the node starts");
     let client = node.client();
     let first = client.put("a", "1").await.unwrap().revision;
@@ -210,9 +210,9 @@ async fn old_revisions_are_compacted_automatically() {
 
 #[tokio::test]
 async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> Result<(), Error> {
-    let folder = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let settings = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
-    let node = Node::builder().data_dir(folder.path()).auth(settings).start().await;
+    let node = Node::builder().data_dir(directory.path()).auth(settings).start().await;
     let node = node.expect("it starts");
     let client = node.client();
     for name in ["root", "jobs"] {
@@ -240,8 +240,8 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
 
 #[tokio::test]
 async fn a_backup_is_restored_with_the_state_in_memory() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let builder = |name| Node::builder().data_dir(folder.path().join(name)).state_in_memory();
+    let directory = tempfile::tempdir().expect("a directory");
+    let builder = |name| Node::builder().data_dir(directory.path().join(name)).state_in_memory();
     let node = builder("old").start().await.expect("it starts");
     node.client().put("colour", "green").await.expect("it is written");
     let expected = node.client().get("colour").await;
@@ -250,7 +250,7 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
         bytes.extend(chunk);
     }
     node.stop().await;
-    let file = folder.path().join("backup.db");
+    let file = directory.path().join("backup.db");
     std::fs::write(&file, bytes).expect("a file");
 
     let restored = builder("new").restore(&balsa::RestoreSource::File(file), 0);

@@ -43,9 +43,9 @@ impl DiskSpaceSource for SimulatedDisk {
     }
 }
 
-fn builder(folder: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
+fn builder(directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
     Node::builder()
-        .data_dir(folder.path().join("data"))
+        .data_dir(directory.path().join("data"))
         .state_in_memory()
         .disk_reserve(DiskReserve::Bytes(RESERVE))
         .disk_space_source(Arc::clone(disk) as _)
@@ -59,9 +59,9 @@ async fn alarms(client: &Client) -> Vec<Alarm> {
     client.alarms(Consistency::Linearizable).await.expect("the alarms are listed")
 }
 
-/// Waits until puts are refused because of too little space.
-async fn until_refused(client: &Client) {
-    until("puts are refused", async || match client.put("probe", "").await {
+/// Waits until puts are rejected because of too little space.
+async fn until_rejected(client: &Client) {
+    until("puts are rejected", async || match client.put("probe", "").await {
         Ok(_) => false,
         Err(Error::Request(KvError::NoSpace)) => true,
         Err(error) => panic!("{error}"),
@@ -84,27 +84,27 @@ async fn until_noticed(client: &Client, free: u64) {
 }
 
 #[tokio::test]
-async fn puts_are_refused_while_the_disk_is_nearly_full() {
-    let folder = TempDir::new().unwrap();
+async fn puts_are_rejected_while_the_disk_is_nearly_full() {
+    let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(ENOUGH);
     // The node deletes this file when it needs the space for its own writes.
-    let ballast = folder.path().join("data/ballast");
-    let node = builder(&folder, &disk).start().await.unwrap();
+    let ballast = directory.path().join("data/ballast");
+    let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.put("a", "1").await.expect("there is room");
     until("the ballast is made", async || ballast.exists()).await;
     assert_eq!(ballast.metadata().unwrap().len(), RESERVE / 2);
 
     disk.set(SHORT);
-    until_refused(&client).await;
+    until_rejected(&client).await;
     until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
     let put = RequestOp::Put(PutRequest::of("b", "2"));
     let txn = TxnRequest { failure: vec![put], ..TxnRequest::default() };
-    let refused = client.txn(txn, Consistency::Linearizable).await;
-    assert_eq!(refused, Err(Error::Request(KvError::NoSpace)));
+    let rejected = client.txn(txn, Consistency::Linearizable).await;
+    assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     let last = client.replica().status().last;
     assert!(client.put("b", "2").await.is_err());
-    assert_eq!(client.replica().status().last, last, "a refused put is not in the log");
+    assert_eq!(client.replica().status().last, last, "a rejected put is not in the log");
     assert!(client.get("a").await.expect("reads go on").is_some());
     assert!(client.delete("a").await.expect("deletions go on"));
     client.compact(client.revision(), true).await.expect("compactions go on");
@@ -117,7 +117,7 @@ async fn puts_are_refused_while_the_disk_is_nearly_full() {
     // A little more free space does not end the alarm.
     disk.set(BETWEEN);
     until_noticed(&client, BETWEEN).await;
-    until_refused(&client).await;
+    until_rejected(&client).await;
     assert_eq!(alarms(&client).await, [own_alarm(&client)]);
 
     disk.set(ENOUGH);
@@ -135,16 +135,16 @@ async fn puts_are_refused_while_the_disk_is_nearly_full() {
 
 #[tokio::test]
 async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(SHORT);
-    let node = builder(&folder, &disk).start().await.unwrap();
+    let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
     node.stop().await;
     drop(client);
 
     disk.set(BETWEEN);
-    let node = builder(&folder, &disk).start().await.unwrap();
+    let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     until_noticed(&client, BETWEEN).await;
     assert_eq!(
@@ -152,13 +152,13 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
         [own_alarm(&client)],
         "it stays active below the upper limit"
     );
-    until_refused(&client).await;
+    until_rejected(&client).await;
 
     // An operator can deactivate the alarm, because the free space is above the lower limit.
     assert!(client.clear_alarm(own_alarm(&client)).await.expect("it is cleared"));
     until_accepted(&client).await;
     disk.set(SHORT);
-    until_refused(&client).await;
+    until_rejected(&client).await;
     disk.set(ENOUGH);
     until_accepted(&client).await;
     node.stop().await;
@@ -166,9 +166,9 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
 
 #[tokio::test]
 async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(ENOUGH);
-    let node = builder(&folder, &disk).start().await.unwrap();
+    let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.ready().await.unwrap();
     client.raise_alarm(own_alarm(&client)).await.expect("it is raised");
@@ -181,8 +181,8 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
 
     let corrupt = Alarm { kind: AlarmKind::CORRUPT, member: NodeId(3) };
     client.raise_alarm(corrupt).await.expect("it is raised");
-    let refused = client.delete("a").await;
-    assert_eq!(refused, Err(Error::Request(KvError::Corrupt)));
+    let rejected = client.delete("a").await;
+    assert_eq!(rejected, Err(Error::Request(KvError::Corrupt)));
     assert!(client.get("a").await.expect("reads go on").is_some());
     assert!(client.clear_alarm(corrupt).await.expect("it is cleared"));
     assert!(client.delete("a").await.expect("writes go on"));
@@ -190,22 +190,22 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
 }
 
 #[tokio::test]
-async fn puts_are_refused_when_the_state_reaches_its_quota() {
-    let folder = TempDir::new().unwrap();
+async fn puts_are_rejected_when_the_state_reaches_its_quota() {
+    let directory = TempDir::new().unwrap();
     // Enough space for all deletions.
     let disk = SimulatedDisk::new(1 << 30);
     let quota = Some(256 << 10);
-    let node = builder(&folder, &disk).quota_bytes(quota).start().await.unwrap();
+    let node = builder(&directory, &disk).quota_bytes(quota).start().await.unwrap();
     let client = node.client();
     let mut keys = 0;
-    let refused = loop {
+    let rejected = loop {
         match client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await {
             Ok(_) => keys += 1,
             Err(error) => break error,
         }
         assert!(keys < 64, "the quota was passed");
     };
-    assert_eq!(refused, Error::Request(KvError::NoSpace));
+    assert_eq!(rejected, Error::Request(KvError::NoSpace));
     assert!(keys > 8, "{keys} keys are a small part of the quota");
     until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
     assert_eq!(client.status().quota_bytes, quota);
@@ -222,10 +222,10 @@ async fn puts_are_refused_when_the_state_reaches_its_quota() {
 /// must count against the quota, also in a transaction.
 #[tokio::test]
 async fn values_that_are_written_again_count_against_the_quota() {
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let free = 1 << 30;
     let disk = SimulatedDisk::new(free);
-    let node = builder(&folder, &disk).quota_bytes(Some(1 << 20)).start().await.unwrap();
+    let node = builder(&directory, &disk).quota_bytes(Some(1 << 20)).start().await.unwrap();
     let client = node.client();
     until_noticed(&client, free).await;
     client.put("k", vec![7; 600 << 10]).await.expect("there is room for it once");
@@ -233,8 +233,8 @@ async fn values_that_are_written_again_count_against_the_quota() {
     let rewrite = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
     let step = vec![RequestOp::Put(rewrite.clone())];
     let txn = TxnRequest { failure: step, ..TxnRequest::default() };
-    let refused = client.txn(txn, Consistency::Linearizable).await;
-    assert_eq!(refused, Err(Error::Request(KvError::NoSpace)));
+    let rejected = client.txn(txn, Consistency::Linearizable).await;
+    assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.put_with(rewrite).await, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.revision(), revision, "nothing was done");
     node.stop().await;
@@ -254,9 +254,9 @@ async fn a_full_disk_of_one_member_stops_all_puts() {
     clients[1].put("a", "1").await.expect("there is room");
     disk.set(SHORT);
     for client in &clients {
-        until_refused(client).await;
+        until_rejected(client).await;
         assert!(client.get("a").await.expect("reads go on").is_some());
-        // The member with the full disk refuses puts before its alarm is replicated.
+        // The member with the full disk rejects puts before its alarm is replicated.
         until("the alarm is raised", async || alarms(client).await == [own_alarm(&clients[0])])
             .await;
     }

@@ -43,7 +43,7 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     stop(&mut cluster);
     guide.run_next(3, "n", "converted");
     start(&mut cluster, &balsa(), "converted").await;
-    assert!(contents(&cluster, 1, compacted).await == expected, "from the data folder");
+    assert!(contents(&cluster, 1, compacted).await == expected, "from the data directory");
     mirror(&mut cluster, guide.commands.remove(0)).await;
 
     // The restored history can be continued and compacted.
@@ -59,7 +59,8 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
         cluster.connection(2).range(all(0), CALL_TIMEOUT).await.unwrap().kvs == expected.latest
     );
     let save = format!("kvctl --endpoints {} snapshot save bumped.db", cluster.endpoints()[2]);
-    let status = succeed(cluster.folder(), &format!("{save}; etcdutl snapshot status bumped.db"));
+    let status =
+        succeed(cluster.directory(), &format!("{save}; etcdutl snapshot status bumped.db"));
     assert!(status.contains(&format!(", {}, ", revision + 1_000_000_000)), "{status}");
     let old = cluster.connection(2).range(all(revision), CALL_TIMEOUT).await.map(drop);
     assert!(old.is_err_and(|status| status.message().ends_with("compacted")));
@@ -76,28 +77,28 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     let endpoint = &cluster.endpoints()[0];
     let compact =
         format!("etcdctl --endpoints {endpoint} --command-timeout 100s compact --physical");
-    succeed(cluster.folder(), &format!("{compact} {}", revision + 1));
+    succeed(cluster.directory(), &format!("{compact} {}", revision + 1));
     cluster.ready(STEP_TIMEOUT).await.expect("all members still run");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     let mut cluster = TestCluster::start(3, &[]).await;
-    let (folder, endpoints) = (cluster.folder().to_owned(), cluster.endpoints());
+    let (directory, endpoints) = (cluster.directory().to_owned(), cluster.endpoints());
     let before = Load::start("before", &endpoints, 8);
     let during = Load::start("during", &endpoints, 8);
     before.wait_for_writes(5000).await;
     let record = before.stop().await;
     let follower = (cluster.wait_leader().await + 1) % 3;
-    succeed(&folder, &format!("etcdctl --endpoints {} snapshot save db", endpoints[follower]));
+    succeed(&directory, &format!("etcdctl --endpoints {} snapshot save db", endpoints[follower]));
     during.wait_for_more_writes(100).await;
     assert_eq!(during.failed(), 0);
     during.stop().await;
     succeed(
-        &folder,
+        &directory,
         "[ \"$(head -c -32 db | openssl sha256 -binary | base64)\" = \"$(tail -c 32 db | base64)\" ]",
     );
-    let status = succeed(&folder, "etcdutl snapshot status db -w json");
+    let status = succeed(&directory, "etcdutl snapshot status db -w json");
     let status: serde_json::Value = serde_json::from_str(&status).expect("it is JSON");
     let revision = status["revision"].as_i64().expect("it has a revision");
     let saved = cluster.connection(0).range(all(revision), CALL_TIMEOUT).await.expect("a range");
@@ -105,10 +106,10 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
     assert_eq!(keys.count(), record.acknowledged());
 
-    // A folder that was restored for a single member must not start with a list of three.
+    // A directory that was restored for a single member must not start with a list of three.
     stop(&mut cluster);
-    succeed(&folder, "balsa restore db --name n1 --data-dir alone1");
-    use_folders(&mut cluster, &balsa(), "alone");
+    succeed(&directory, "balsa restore db --name n1 --data-dir alone1");
+    use_dirs(&mut cluster, &balsa(), "alone");
     cluster.process(0).start().expect("it starts");
     assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("it ends").code(), Some(1));
     assert!(cluster.log(0).contains("was restored for the member n1 of n1=http://localhost:2380"));
@@ -118,11 +119,11 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     let members = members.collect::<Vec<_>>().join(",");
     for (number, flags) in [(1, ""), (2, ""), (3, "--bump-revision 1 --mark-compacted")] {
         let member = format!("--name n{number} --data-dir new{number} --initial-cluster {members}");
-        succeed(&folder, &format!("balsa restore db {member} {flags}"));
+        succeed(&directory, &format!("balsa restore db {member} {flags}"));
     }
-    use_folders(&mut cluster, &balsa(), "new");
+    use_dirs(&mut cluster, &balsa(), "new");
     cluster.start().expect("the nodes start");
-    cluster.wait_for_log(2, &["handshake refused", "cluster"]).await;
+    cluster.wait_for_log(2, &["handshake rejected", "cluster"]).await;
     cluster.kill_node(2);
     cluster.ready(STEP_TIMEOUT).await.expect("the others serve");
 
@@ -134,10 +135,10 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     for change in [format!("remove {third:x}"), format!("add n3 --peer-urls {url}")] {
         let command = format!("kvctl --endpoints {endpoint} member {change}");
         let changed =
-            cluster.until(&change, STEP_TIMEOUT, async |_| Ok(run(&folder, &command).ok()));
+            cluster.until(&change, STEP_TIMEOUT, async |_| Ok(run(&directory, &command).ok()));
         changed.await.expect("it is accepted");
     }
-    fs::remove_dir_all(folder.join("n3")).expect("it exists");
+    fs::remove_dir_all(directory.join("n3")).expect("it exists");
     cluster.rejoin(2, &[0, 1]);
     cluster.start_node(2).await;
     let found = cluster.connection(2).range(all(0), CALL_TIMEOUT).await.expect("a range");
@@ -178,53 +179,54 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn incomplete_sources_and_used_folders_are_refused() {
+async fn incomplete_sources_and_used_directories_are_rejected() {
     let mut cluster =
         TestCluster::start_on(&etcd_tools().join("etcd"), 1, &["--backend-batch-interval=1h"])
             .await;
-    let (folder, endpoint) = (cluster.folder().to_owned(), cluster.endpoints().swap_remove(0));
-    let refuse = |command: &str, why: &str| {
-        let error = run(&folder, command).expect_err(command);
+    let (directory, endpoint) =
+        (cluster.directory().to_owned(), cluster.endpoints().swap_remove(0));
+    let reject = |command: &str, why: &str| {
+        let error = run(&directory, command).expect_err(command);
         assert!(error.contains(why), "{command}: {error}");
     };
     write_keys(&cluster, 1000).await;
-    succeed(&folder, &format!("kvctl --endpoints {endpoint} snapshot save db"));
-    assert_eq!(succeed(&folder, "stat -c %a db"), "600\n");
-    refuse(&format!("kvctl --endpoints {endpoint} snapshot save missing/db"), "could not write");
-    refuse("kvctl snapshot restore db", "balsa restore");
-    refuse("balsa restore --from-data-dir n1", "stop etcd first");
-    succeed(&folder, &format!("kvctl --endpoints {endpoint} put only in-the-log"));
+    succeed(&directory, &format!("kvctl --endpoints {endpoint} snapshot save db"));
+    assert_eq!(succeed(&directory, "stat -c %a db"), "600\n");
+    reject(&format!("kvctl --endpoints {endpoint} snapshot save missing/db"), "could not write");
+    reject("kvctl snapshot restore db", "balsa restore");
+    reject("balsa restore --from-data-dir n1", "stop etcd first");
+    succeed(&directory, &format!("kvctl --endpoints {endpoint} put only in-the-log"));
     cluster.kill_node(0);
-    refuse("balsa restore --from-data-dir n1", "it may lack the last 1 entries");
+    reject("balsa restore --from-data-dir n1", "it may lack the last 1 entries");
     succeed(
-        &folder,
+        &directory,
         "cp -r n1/member/wal wal; dd if=/dev/zero of=$(echo wal/*.wal) count=1 conv=notrunc",
     );
-    refuse("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's log is damaged");
+    reject("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's log is damaged");
 
-    succeed(&folder, "head -c 32768 db >short; (head -c -33 db; echo; tail -c 32 db) >damaged");
-    refuse("balsa restore n1", "needs --from-data-dir");
-    refuse("balsa restore --from-data-dir .", "no data folder of etcd");
-    refuse("balsa restore short", "it does not end with a SHA-256");
-    refuse("balsa restore damaged", "its SHA-256 does not match");
-    refuse("balsa restore db --data-dir n1", "it is not empty");
-    assert!(!folder.join("default.balsa").exists());
+    succeed(&directory, "head -c 32768 db >short; (head -c -33 db; echo; tail -c 32 db) >damaged");
+    reject("balsa restore n1", "needs --from-data-dir");
+    reject("balsa restore --from-data-dir .", "no data directory of etcd");
+    reject("balsa restore short", "it does not end with a SHA-256");
+    reject("balsa restore damaged", "its SHA-256 does not match");
+    reject("balsa restore db --data-dir n1", "it is not empty");
+    assert!(!directory.join("default.balsa").exists());
 
     // After a failed restore, a node must not begin with an empty store.
-    refuse("balsa restore short --skip-hash-check", "it has only 32768 of");
-    refuse(
+    reject("balsa restore short --skip-hash-check", "it has only 32768 of");
+    reject(
         "timeout 60 balsa --listen-peer-urls http://127.0.0.1:0 --listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://a:1",
         "a restore into it has not finished",
     );
-    let restored = succeed(&folder, "balsa restore n1/member/snap/db --skip-hash-check");
+    let restored = succeed(&directory, "balsa restore n1/member/snap/db --skip-hash-check");
     assert!(restored.contains("keys: 1000, leases: 0"), "{restored}");
-    refuse("balsa restore db", "it is not empty");
+    reject("balsa restore db", "it is not empty");
 }
 
 /// The commands of docs/migration.md that have not run yet.
 struct Guide {
     commands: Vec<String>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Guide {
@@ -239,20 +241,20 @@ impl Guide {
         let blocks = text.split("```").skip(1).step_by(2);
         let commands =
             blocks.map(|block| block.strip_prefix("sh").expect("a script").trim().to_owned());
-        Guide { commands: commands.collect(), folder: cluster.folder().to_owned() }
+        Guide { commands: commands.collect(), directory: cluster.directory().to_owned() }
     }
 
     /// Runs the next command for this many members. The number of a member is appended to the
-    /// names of the folders.
-    fn run_next(&mut self, members: usize, etcd_folder: &str, balsa_folder: &str) {
+    /// names of the directories.
+    fn run_next(&mut self, members: usize, etcd_dir: &str, balsa_dir: &str) {
         let command = self.commands.remove(0);
         for number in 1..=members {
             let command = command
                 .replace("--name n1", &format!("--name n{number}"))
                 .replace(":2380 \\", &format!(":{} \\", 2370 + 10 * number))
-                .replace("/var/lib/etcd", &format!("{etcd_folder}{number}"))
-                .replace("/var/lib/balsa", &format!("{balsa_folder}{number}"));
-            println!("{}", succeed(&self.folder, &command));
+                .replace("/var/lib/etcd", &format!("{etcd_dir}{number}"))
+                .replace("/var/lib/balsa", &format!("{balsa_dir}{number}"));
+            println!("{}", succeed(&self.directory, &command));
         }
     }
 }
@@ -265,7 +267,7 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
     let keys =
         cluster.connection(0).range(count.clone(), CALL_TIMEOUT).await.expect("a count").count;
     let command = format!("exec {}", command.replace("10.0.1.1:2379", &endpoint));
-    let mut mirror = shell(cluster.folder(), &command).spawn().expect("it starts");
+    let mut mirror = shell(cluster.directory(), &command).spawn().expect("it starts");
     let mut target = bench::client::Connection::new(&endpoint);
     let copied = cluster.until("all keys", STEP_TIMEOUT, async |_| {
         Ok((target.range(count.clone(), CALL_TIMEOUT).await?.count == keys).then_some(()))
@@ -276,25 +278,25 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
 }
 
 /// A shell that finds the programs of Balsa and etcd.
-fn shell(folder: &Path, script: &str) -> Command {
-    let programs = Path::new(env!("CARGO_BIN_EXE_balsa")).parent().expect("it is in a folder");
+fn shell(directory: &Path, script: &str) -> Command {
+    let programs = Path::new(env!("CARGO_BIN_EXE_balsa")).parent().expect("it is in a directory");
     assert!(programs.join("kvctl").exists(), "kvctl is missing: run `make build` first");
     let system = std::env::var("PATH").expect("there is a PATH");
     let path = format!("{}:{}:{system}", programs.display(), etcd_tools().display());
     let mut command = Command::new("sh");
-    command.args(["-ec", script]).current_dir(folder).env("PATH", path).stdin(Stdio::null());
+    command.args(["-ec", script]).current_dir(directory).env("PATH", path).stdin(Stdio::null());
     command
 }
 
 /// The output of a script, or its errors.
-fn run(folder: &Path, script: &str) -> Result<String, String> {
-    let output = shell(folder, script).output().expect("sh starts");
+fn run(directory: &Path, script: &str) -> Result<String, String> {
+    let output = shell(directory, script).output().expect("sh starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-pub fn succeed(folder: &Path, script: &str) -> String {
-    run(folder, script).unwrap_or_else(|error| panic!("{script}: {error}"))
+pub fn succeed(directory: &Path, script: &str) -> String {
+    run(directory, script).unwrap_or_else(|error| panic!("{script}: {error}"))
 }
 
 pub fn stop(cluster: &mut TestCluster) {
@@ -303,10 +305,10 @@ pub fn stop(cluster: &mut TestCluster) {
     }
 }
 
-/// Sets the program and the data folders for the next start.
-pub fn use_folders(cluster: &mut TestCluster, program: &Path, name: &str) {
+/// Sets the program and the data directories for the next start.
+pub fn use_dirs(cluster: &mut TestCluster, program: &Path, name: &str) {
     for node in 0..cluster.size() {
-        let data_dir = cluster.folder().join(format!("{name}{}", node + 1));
+        let data_dir = cluster.directory().join(format!("{name}{}", node + 1));
         let spec = cluster.process(node).spec_mut();
         spec.program = program.to_owned();
         spec.args.extend(["--data-dir".into(), data_dir.into()]);
@@ -314,7 +316,7 @@ pub fn use_folders(cluster: &mut TestCluster, program: &Path, name: &str) {
 }
 
 async fn start(cluster: &mut TestCluster, program: &Path, name: &str) {
-    use_folders(cluster, program, name);
+    use_dirs(cluster, program, name);
     cluster.start_all().await;
 }
 
@@ -372,7 +374,7 @@ async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
     leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("it exists");
     let endpoint = &cluster.endpoints()[0];
     succeed(
-        cluster.folder(),
+        cluster.directory(),
         &format!("kvctl --endpoints {endpoint} compact --physical {compacted}"),
     );
     compacted

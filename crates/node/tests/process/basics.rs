@@ -47,7 +47,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
         };
         let written = cluster.connection(writer).put(put, CALL_TIMEOUT).await;
         let written = written.unwrap_or_else(|status| {
-            panic!("node {writer} refused a write while {leader} leads: {status}")
+            panic!("node {writer} rejected a write while {leader} leads: {status}")
         });
         let revision = written.header.expect("has a header").revision;
         let reads = (0..3).map(|reader| (reader, false)).chain([(writer, true)]);

@@ -39,20 +39,20 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
     let record = load.stop().await;
 
     let sent_before = cluster.metric(leader, SENT).await;
-    let folder = cluster.folder().join(format!("n{}/snapshots", stopped + 1));
+    let directory = cluster.directory().join(format!("n{}/snapshots", stopped + 1));
     cluster.process(stopped).start().expect("the node starts");
     let began = Instant::now();
-    while bytes_in(&folder) < ENOUGH_BYTES {
+    while bytes_in(&directory) < ENOUGH_BYTES {
         assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot arrives");
         tokio::task::yield_now().await;
     }
-    network.refuse(leader, stopped);
+    network.reject(leader, stopped);
     let broken = Instant::now();
-    let arrived = bytes_in(&folder);
+    let arrived = bytes_in(&directory);
     let whole = (VALUES * VALUE_BYTES) as u64;
     assert!(arrived < whole / 2, "{arrived} bytes of {whole} arrived before the connection broke");
     while broken.elapsed() < OUTAGE {
-        assert!(bytes_in(&folder) >= ENOUGH_BYTES, "the received chunks were deleted");
+        assert!(bytes_in(&directory) >= ENOUGH_BYTES, "the received chunks were deleted");
         tokio::task::yield_now().await;
     }
     network.accept(stopped).await;
@@ -83,9 +83,9 @@ pub async fn write_large_values(cluster: &TestCluster, leader: usize, values: us
     }
 }
 
-/// The size of all files in a folder. Files that are deleted meanwhile count as 0.
-fn bytes_in(folder: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+/// The size of all files in a directory. Files that are deleted meanwhile count as 0.
+fn bytes_in(directory: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(directory) else { return 0 };
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => bytes_in(&entry.path()),
         Ok(found) => found.len(),

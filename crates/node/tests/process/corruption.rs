@@ -9,7 +9,7 @@ use kv_statemachine::KvStateMachine;
 use proto::etcdserverpb::{AlarmType, PutRequest};
 use raft_storage::files::OsFiles;
 use raft_storage::rocksdb::{RocksConfig, RocksState};
-use raft_storage::{FolderId, Keyspace, Mutation, Order, StateStore};
+use raft_storage::{DirectoryId, Keyspace, Mutation, Order, StateStore};
 use tonic::Code;
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
@@ -26,11 +26,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Changes a value in the state of a node that does not run, in a way that no checksum detects.
 fn damage(data_dir: &Path) {
-    let folder = data_dir.join("state");
-    let files = OsFiles::new(&folder).expect("there is a state");
-    let id = FolderId::read(&files).expect("it can be read").expect("it is not new");
+    let directory = data_dir.join("state");
+    let files = OsFiles::new(&directory).expect("there is a state");
+    let id = DirectoryId::read(&files).expect("it can be read").expect("it is not new");
     let config = RocksConfig::new(id.node, id.cluster, 1);
-    let state = RocksState::open(&folder, &KvStateMachine::SPACES, config).expect("it is whole");
+    let state = RocksState::open(&directory, &KvStateMachine::SPACES, config).expect("it is whole");
     let first = state.view().scan(LATEST, &[], None, Order::Ascending).next();
     let (key, row) = first.expect("there is a key").expect("it can be read");
     let mut row = row.to_vec();
@@ -58,12 +58,12 @@ async fn damage_follower(cluster: &mut TestCluster) -> (usize, i64) {
     let follower = cluster.others(leader)[0];
     let revision = write(cluster, follower).await;
     cluster.process(follower).stop(STEP_TIMEOUT).expect("it stops");
-    damage(&cluster.folder().join(format!("n{}", follower + 1)));
+    damage(&cluster.directory().join(format!("n{}", follower + 1)));
     cluster.process(follower).start().expect("the process starts");
     (follower, revision)
 }
 
-/// Waits until the damaged member has the alarm. Then all members must refuse writes.
+/// Waits until the damaged member has the alarm. Then all members must reject writes.
 async fn assert_alarm(cluster: &mut TestCluster, damaged: usize) {
     cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("the node serves");
     let expected = [(cluster.id(damaged).await, AlarmType::Corrupt as i32)];
@@ -77,9 +77,9 @@ async fn assert_alarm(cluster: &mut TestCluster, damaged: usize) {
         .expect("it is raised");
     for node in cluster.running() {
         let put = PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        let refused =
-            cluster.connection(node).put(put, CALL_TIMEOUT).await.expect_err("it is refused");
-        assert_eq!(refused.code(), Code::DataLoss, "{refused}");
+        let rejected =
+            cluster.connection(node).put(put, CALL_TIMEOUT).await.expect_err("it is rejected");
+        assert_eq!(rejected.code(), Code::DataLoss, "{rejected}");
     }
 }
 

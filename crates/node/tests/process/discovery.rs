@@ -37,20 +37,20 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     let mut cluster = TestCluster::unstarted(3, &flags, &[]);
     let dns = NameServer::start(&cluster).await;
     (0..3).for_each(|node| dns.serve(&mut cluster, node));
-    expect_refusal(&mut cluster, 0, "_etcd-server-x._tcp.balsa.test: no SRV records");
+    expect_rejection(&mut cluster, 0, "_etcd-server-x._tcp.balsa.test: no SRV records");
     (1..3).for_each(|node| dns.add("_etcd-server-x", node, peer_port(node)));
-    expect_refusal(&mut cluster, 0, "cannot find local etcd member");
+    expect_rejection(&mut cluster, 0, "cannot find local etcd member");
 
     dns.add("_etcd-server-x", 0, peer_port(0));
     dns.add("_etcd-server-ssl-x", 0, FAILS);
-    expect_refusal(&mut cluster, 0, "_etcd-server-ssl-x._tcp.balsa.test: ");
+    expect_rejection(&mut cluster, 0, "_etcd-server-ssl-x._tcp.balsa.test: ");
     dns.records.lock().expect("no panic").pop();
     cluster.start_all().await;
     expect_one_cluster(&mut cluster, 3).await;
     assert!(!cluster.log(0).contains("a flag is ignored"), "{}", cluster.log(0));
 
     let url = format!("http://n4.{DOMAIN}:{}", peer_port(3));
-    // This is refused until the leader is connected to all members.
+    // This is rejected until the leader is connected to all members.
     let added = cluster.until("a new learner", STEP_TIMEOUT, async |cluster| {
         cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.map(Some)
     });
@@ -61,7 +61,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     // A joining node asks any member, and exits if none of them has applied the change.
     let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
     assert_eq!(known.len(), 4);
-    // It is first started as a founder by mistake, while no member can tell it so.
+    // It is first started as an initial member by mistake, while no member can tell it so.
     (0..3).for_each(|node| cluster.kill_node(node));
     cluster.add_flags(joined, "--initial-cluster-state=new");
     expect_stop_at(&mut cluster, joined, "node opened").await;
@@ -111,9 +111,9 @@ async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
     // A node waits for the service, and then for the others. A signal stops it in both cases.
     expect_stop_at(&mut cluster, 0, "retry connecting to discovery service").await;
     let service = SingleNode::start(&balsa(), &endpoint).await;
-    expect_refusal(&mut cluster, 0, "size key not found");
+    expect_rejection(&mut cluster, 0, "size key not found");
     put_size(&endpoint, "three").await;
-    expect_refusal(&mut cluster, 0, "size key is bad");
+    expect_rejection(&mut cluster, 0, "size key is bad");
     put_size(&endpoint, "3").await;
     expect_stop_at(&mut cluster, 0, "waiting for peers from discovery service").await;
 
@@ -125,9 +125,9 @@ async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
     let values: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.value)).collect();
     assert_eq!(values, [format!("n1={}", cluster.peer_url(0))], "the key is that of etcd");
 
-    expect_refusal(&mut cluster, 3, "cluster is full");
+    expect_rejection(&mut cluster, 3, "cluster is full");
     cluster.add_flags(3, "--initial-cluster-state=existing");
-    expect_refusal(&mut cluster, 3, "should not be set when joining");
+    expect_rejection(&mut cluster, 3, "should not be set when joining");
 
     drop(service);
     cluster.kill().expect("all nodes can be killed");
@@ -144,17 +144,17 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     let _service = SingleNode::start(&etcd_tools().join("etcd"), &endpoint).await;
     put_size(&endpoint, "1").await;
     let etcdctl = format!("etcdctl --endpoints {endpoint}");
-    succeed(cluster.folder(), &format!("{etcdctl} user add root:pw; {etcdctl} auth enable"));
+    succeed(cluster.directory(), &format!("{etcdctl} user add root:pw; {etcdctl} auth enable"));
 
     cluster.add_flags(0, "--discovery-password=wrong");
-    expect_refusal(&mut cluster, 0, "the login is refused");
+    expect_rejection(&mut cluster, 0, "the login is rejected");
     cluster.add_flags(0, "--discovery-password=pw");
     cluster.start_all().await;
 
-    // A cluster of one has no other founder that could refuse a wiped member.
+    // A cluster of one has no other initial member that could reject a wiped member.
     cluster.kill_node(0);
-    fs::remove_dir_all(cluster.folder().join("n1")).expect("it can be removed");
-    expect_refusal(&mut cluster, 0, "has founded a cluster with this token before");
+    fs::remove_dir_all(cluster.directory().join("n1")).expect("it can be removed");
+    expect_rejection(&mut cluster, 0, "has founded a cluster with this token before");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,7 +190,7 @@ async fn a_member_uses_a_service_with_mutual_tls() {
     let cert = "--discovery-cert=@/client.pem --discovery-key=@/client.key";
     for flags in ["--discovery-cacert=@/ca.pem", cert] {
         expect_stop_at(&mut cluster, 1, "retry connecting to discovery service").await;
-        fs::remove_file(cluster.folder().join("n2.log")).expect("the next start gets a new log");
+        fs::remove_file(cluster.directory().join("n2.log")).expect("the next start gets a new log");
         cluster.add_flags(1, flags);
     }
     cluster.start_node(1).await;
@@ -198,7 +198,7 @@ async fn a_member_uses_a_service_with_mutual_tls() {
 }
 
 /// Starts a node, which must exit with this error.
-fn expect_refusal(cluster: &mut TestCluster, node: usize, why: &str) {
+fn expect_rejection(cluster: &mut TestCluster, node: usize, why: &str) {
     cluster.process(node).start().expect("the node starts");
     let status = cluster.process(node).wait(STEP_TIMEOUT).expect("the node ends");
     let log = cluster.log(node);
@@ -254,7 +254,7 @@ impl NameServer {
         let ip: Ipv4Addr = cluster.ip().parse().expect("an address");
         let socket = UdpSocket::bind((ip, 53)).await;
         let socket = socket.expect("this test listens on port 53, and must run as root");
-        let resolv_conf = cluster.folder().join("resolv.conf");
+        let resolv_conf = cluster.directory().join("resolv.conf");
         fs::write(&resolv_conf, format!("nameserver {ip}\n")).expect("a file");
         let records: Arc<Mutex<Vec<Record>>> = Arc::default();
         let served = Arc::clone(&records);

@@ -1,4 +1,4 @@
-//! Tests that small but expensive requests are refused or use limited memory, for example a
+//! Tests that small but expensive requests are rejected or use limited memory, for example a
 //! transaction that reads all keys many times. See [`kv_statemachine::limits`].
 
 use std::ops::Range;
@@ -43,7 +43,7 @@ const MAX_MEMORY_BYTES: u64 = 3 * MAX_TOUCHED_BYTES + STORE_BYTES;
 
 /// The codes for a request that is not done, and for one that is done but has too large an
 /// answer.
-const REFUSED: Option<Code> = Some(Code::InvalidArgument);
+const REJECTED: Option<Code> = Some(Code::InvalidArgument);
 const UNANSWERED: Option<Code> = Some(Code::ResourceExhausted);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +84,7 @@ async fn send_expensive_requests(small_keys: usize) {
         let steps = numbers.iter().map(|number| put(small_key(*number), "")).collect();
         connection.txn(txn(steps), STEP_TIMEOUT).await.expect("it is written");
     }
-    // Ranges with the number of keys that are deleted, or `None` if the deletion is refused.
+    // Ranges with the number of keys that are deleted, or `None` if the deletion is rejected.
     let mut deletions =
         vec![(key(0), key(KEYS), None), (key(0), key(ALLOWED_KEYS), Some(ALLOWED_KEYS))];
     if small_keys > 0 {
@@ -102,7 +102,7 @@ async fn send_expensive_requests(small_keys: usize) {
                 assert_eq!(Some(done.deleted as usize), count);
                 revision = done.header.expect("it has a header").revision;
             }
-            Err(refusal) => assert_eq!((Some(refusal.code()), None), (REFUSED, count)),
+            Err(rejection) => assert_eq!((Some(rejection.code()), None), (REJECTED, count)),
         }
     }
     assert_bounded(&cluster);
@@ -176,11 +176,11 @@ fn transactions() -> Vec<(&'static str, TxnRequest, Option<Code>)> {
         ..Default::default()
     });
     vec![
-        ("everything read", txn([vec![not_written], read_all].concat()), REFUSED),
-        ("values written again", nested(0..KEYS, keep), REFUSED),
-        ("values replaced", nested(0..KEYS, |number| put(key(number), "")), REFUSED),
-        ("keys deleted", nested(0..KEYS, delete), REFUSED),
-        ("everything compared", compared, REFUSED),
+        ("everything read", txn([vec![not_written], read_all].concat()), REJECTED),
+        ("values written again", nested(0..KEYS, keep), REJECTED),
+        ("values replaced", nested(0..KEYS, |number| put(key(number), "")), REJECTED),
+        ("keys deleted", nested(0..KEYS, delete), REJECTED),
+        ("everything compared", compared, REJECTED),
         ("its own write read", txn([vec![large], vec![read_large; 100]].concat()), UNANSWERED),
         ("a key deleted", txn(vec![delete_large]), None),
         ("as many values written again as may be", nested(0..ALLOWED_REWRITES, keep), None),
@@ -217,6 +217,6 @@ async fn raise_alarms(endpoint: &str) {
         let raised = maintenance.alarm(alarm(AlarmAction::Activate, member)).await;
         raised.expect("there is room for it");
     }
-    let refused = maintenance.alarm(alarm(AlarmAction::Activate, MAX_ALARMS)).await;
-    assert_eq!(refused.expect_err("there is no room").message(), "etcdserver: too many requests");
+    let rejected = maintenance.alarm(alarm(AlarmAction::Activate, MAX_ALARMS)).await;
+    assert_eq!(rejected.expect_err("there is no room").message(), "etcdserver: too many requests");
 }

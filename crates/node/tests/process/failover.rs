@@ -28,7 +28,7 @@ const MAX_AFTER_PAUSE_OR_CUT: Duration = Duration::from_secs(2);
 const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
 /// For how long a follower cannot connect to the leader.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
+const REJECTED_FOR: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_accept_writes_soon_after_the_leader_is_killed() {
@@ -138,12 +138,12 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     let follower = cluster.others(leader)[0];
     let endpoints =
         [leader, cluster.others(leader)[1]].map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("refused", &endpoints, 8);
+    let load = Load::start("rejected", &endpoints, 8);
     load.wait_for_writes(1_000).await;
     let term = cluster.status(leader).await.expect("the leader answers").raft_term;
-    network.refuse(follower, leader);
+    network.reject(follower, leader);
     let began = Instant::now();
-    while began.elapsed() < REFUSED_FOR {
+    while began.elapsed() < REJECTED_FOR {
         load.wait_for_more_writes(500).await;
         let status = cluster.status(leader).await.expect("the leader answers");
         assert_eq!(status.raft_term, term, "there was an election after {:?}", began.elapsed());
@@ -157,7 +157,7 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 /// The disk of the leader hangs. Another node must become the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
-    let hanging = TempDir::with_prefix("balsa-hanging-").expect("a temporary folder");
+    let hanging = TempDir::with_prefix("balsa-hanging-").expect("a temporary directory");
     let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);

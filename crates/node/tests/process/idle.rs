@@ -83,10 +83,10 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
     cluster.verify(&record).await;
 }
 
-/// A client sends many requests and never reads the answers. The node must refuse it at some
+/// A client sends many requests and never reads the answers. The node must reject it at some
 /// point, and still serve other clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_reads_its_answers_is_refused() {
+async fn a_client_that_never_reads_its_answers_is_rejected() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let (pid, endpoint) = (cluster.pids()[leader], cluster.endpoints()[leader].clone());
@@ -109,10 +109,13 @@ async fn a_client_that_never_reads_its_answers_is_refused() {
         requests.spawn(request_without_reading(unread.clone(), all.clone()));
     }
     let answers = requests.join_all().await;
-    let refused = answers.iter().filter(|answer| is_refused(answer)).count();
+    let rejected = answers.iter().filter(|answer| is_rejected(answer)).count();
     let grown = memory(pid).saturating_sub(before);
-    println!("{refused} of {UNREAD_ANSWERS} refused, {grown} bytes grown");
-    assert!(refused > 0 && refused < UNREAD_ANSWERS, "{refused} of {UNREAD_ANSWERS} are refused");
+    println!("{rejected} of {UNREAD_ANSWERS} rejected, {grown} bytes grown");
+    assert!(
+        rejected > 0 && rejected < UNREAD_ANSWERS,
+        "{rejected} of {UNREAD_ANSWERS} are rejected"
+    );
     assert!(grown <= MAX_UNREAD_BYTES, "it grew by {grown} bytes");
 
     let read = other_client.range(all, CALL_TIMEOUT).await.expect("others are served");
@@ -187,7 +190,7 @@ async fn request_without_reading(
     channel.call(request).await.expect("it answers")
 }
 
-fn is_refused(answer: &http::Response<Body>) -> bool {
+fn is_rejected(answer: &http::Response<Body>) -> bool {
     let status = Status::from_header_map(answer.headers());
     status.is_some_and(|status| status.message() == "etcdserver: too many requests")
 }

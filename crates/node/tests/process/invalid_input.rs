@@ -37,14 +37,14 @@ const MAX_GROWN_BYTES: f64 = 128e6;
 
 /// Sends invalid requests to the port for clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_requests_of_clients_are_refused_and_counted() {
+async fn invalid_requests_of_clients_are_rejected_and_counted() {
     let put = record_client_request().await;
     send_invalid_to_leader(11, &put, Port::Client).await;
 }
 
 /// Sends invalid requests to the port for peers.
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_requests_of_peers_are_refused_and_counted() {
+async fn invalid_requests_of_peers_are_rejected_and_counted() {
     let forward = record_peer_request().await;
     send_invalid_to_leader(12, &forward, Port::Peer).await;
 }
@@ -55,7 +55,7 @@ enum Port {
     Peer,
 }
 
-/// Sends invalid requests to the leader. It must refuse and count them, without using more
+/// Sends invalid requests to the leader. It must reject and count them, without using more
 /// memory and without disturbing other clients.
 async fn send_invalid_to_leader(seed: u64, valid: &[u8], port: Port) {
     println!("seed {seed}");

@@ -23,9 +23,9 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
     let (url, is_learner) = (cluster.peer_url(3), true);
     let added = cluster.connection(next).add_member(&url, is_learner, CALL_TIMEOUT).await;
     let added = added.expect("it is added");
-    let refused = cluster.connection(next).promote_member(added, CALL_TIMEOUT).await;
-    refused.expect_err("it was never started");
-    cluster.wait_for_log(next, &["refused", &format!("promote {added:x}")]).await;
+    let rejected = cluster.connection(next).promote_member(added, CALL_TIMEOUT).await;
+    rejected.expect_err("it was never started");
+    cluster.wait_for_log(next, &["rejected", &format!("promote {added:x}")]).await;
     cluster.connection(next).remove_member(added, CALL_TIMEOUT).await.expect("it is removed");
 
     cluster.kill_node(first);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bench::process::ProcessError;
 use proto::etcdserverpb::RangeRequest;
 use raft_core::{Incarnation, NodeId};
-use raft_net::grpc::{Options, ask_about_lost_data_folder};
+use raft_net::grpc::{Options, ask_about_lost_data_directory};
 use raft_net::{Identity, PeerAddress};
 use tonic::{Code, Status};
 
@@ -31,9 +31,9 @@ async fn all_members_are_replaced_under_load() {
     let leader = cluster.wait_leader().await;
     shrink(&mut cluster, &load, &mut members, leader).await;
     grow(&mut cluster, &load, &mut members, false).await;
-    for founder in 0..3 {
-        if members.contains(&founder) {
-            shrink(&mut cluster, &load, &mut members, founder).await;
+    for initial_member in 0..3 {
+        if members.contains(&initial_member) {
+            shrink(&mut cluster, &load, &mut members, initial_member).await;
         }
     }
     assert_eq!(members, [3, 4, 5], "all first members are replaced");
@@ -83,10 +83,10 @@ async fn a_removed_member_stops_now_and_after_each_start() {
     assert_eq!(record.unknown(), 0, "the last member is a majority");
 }
 
-/// A member with a deleted folder must not start under its old id. An operator removes it and
+/// A member with a deleted directory must not start under its old id. An operator removes it and
 /// adds a new member with the same address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_folder_is_replaced_by_another_member() {
+async fn a_lost_directory_is_replaced_by_another_member() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let load = Load::start("lost", &cluster.endpoints(), 4);
     load.wait_for_writes(1_000).await;
@@ -94,19 +94,19 @@ async fn a_lost_folder_is_replaced_by_another_member() {
     let leader = cluster.wait_leader().await;
     let [lost, other] = cluster.others(leader)[..] else { panic!("three members have two others") };
     let id = cluster.id(lost).await;
-    let folder = cluster.folder().join(format!("n{}", lost + 1));
+    let directory = cluster.directory().join(format!("n{}", lost + 1));
     wait_until_recorded(&mut cluster, lost, other).await;
 
     cluster.kill_node(lost);
-    fs::remove_dir_all(&folder).expect("the folder can be wiped");
+    fs::remove_dir_all(&directory).expect("the directory can be wiped");
     cluster.process(lost).start().expect("it starts");
     let status = cluster.process(lost).wait(STEP_TIMEOUT).expect("it ends by itself");
     assert_eq!(status.code(), Some(1));
     let log = cluster.process(lost).log_end();
     assert!(log.contains("remove the member and add it anew"), "{log}");
-    assert!(!folder.join("log").exists(), "nothing was begun in the empty folder");
+    assert!(!directory.join("log").exists(), "nothing was begun in the empty directory");
 
-    let logs = [0, 1, 2].map(|node| cluster.folder().join(format!("n{}.log", node + 1)));
+    let logs = [0, 1, 2].map(|node| cluster.directory().join(format!("n{}.log", node + 1)));
     let read = || logs.each_ref().map(|log| fs::read_to_string(log).expect("a log can be read"));
     let before = read().map(|log| log.len());
     cluster.remove(other, id).await;
@@ -154,12 +154,13 @@ async fn the_last_member_makes_a_new_cluster() {
     assert_eq!((cluster.cluster_id(last).await, cluster.id(last).await), ids);
     cluster.verify(&record).await;
 
-    cluster.process(stopped).start().expect("it comes back with its old folder");
+    cluster.process(stopped).start().expect("it comes back with its old directory");
     let status =
         cluster.process(stopped).wait(STEP_TIMEOUT).expect("it stops because it was removed");
     assert!(status.success(), "it ended with {status}");
 
-    fs::remove_dir_all(cluster.folder().join(format!("n{}", lost + 1))).expect("it can be wiped");
+    fs::remove_dir_all(cluster.directory().join(format!("n{}", lost + 1)))
+        .expect("it can be wiped");
     let url = cluster.peer_url(lost);
     cluster.add(last, &url, false).await;
     cluster.rejoin(lost, &[last, lost]);
@@ -177,7 +178,7 @@ async fn the_last_member_makes_a_new_cluster() {
     assert_eq!(members.len(), 2);
 }
 
-/// Waits until member `by` knows the storage id of the data folder of `node`. The leader
+/// Waits until member `by` knows the storage id of the data directory of `node`. The leader
 /// records it after the first contact.
 async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) {
     let header =
@@ -191,8 +192,8 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
     let peer = NodeId(cluster.id(by).await);
     let address: PeerAddress = cluster.peer_url(by).parse().expect("an address");
     cluster
-        .until("the folder is recorded", STEP_TIMEOUT, async |_| {
-            let answer = ask_about_lost_data_folder(
+        .until("the directory is recorded", STEP_TIMEOUT, async |_| {
+            let answer = ask_about_lost_data_directory(
                 &identity,
                 &Options::default(),
                 peer,
@@ -218,13 +219,13 @@ async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, 
             .until("the learner serves only serializable reads", STEP_TIMEOUT, async |cluster| {
                 let read = RangeRequest { key: "key".into(), ..RangeRequest::default() };
                 let own = RangeRequest { serializable: true, ..read.clone() };
-                let refused = cluster.connection(node).range(read, CALL_TIMEOUT).await;
-                let is_refused = refused.is_err_and(|status| {
+                let rejected = cluster.connection(node).range(read, CALL_TIMEOUT).await;
+                let is_rejected = rejected.is_err_and(|status| {
                     status.message() == "etcdserver: rpc not supported for learner"
                 });
                 cluster.connection(node).range(own, CALL_TIMEOUT).await?;
                 let is_learner = cluster.status(node).await?.is_learner;
-                Ok((is_refused && is_learner).then_some(()))
+                Ok((is_rejected && is_learner).then_some(()))
             })
             .await
             .expect("the learner runs");

@@ -80,7 +80,7 @@ async fn any_member_describes_all_also_while_one_is_down() {
     cluster.kill_node(down);
     for node in [leader, other] {
         let answer = members(&endpoints[node]).await;
-        assert_eq!((answer.members.len(), answer.answered_by), (3, cluster.id(node).await));
+        assert_eq!((answer.members.len(), answer.responder), (3, cluster.id(node).await));
         for member in answer.members {
             assert_eq!(member.status.is_some(), member.id != down_id, "{member:?}");
             assert_eq!(member.failure.is_empty(), member.id != down_id, "{member:?}");

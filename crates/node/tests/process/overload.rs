@@ -1,4 +1,4 @@
-//! Tests with more clients than the nodes can serve. The nodes must refuse the excess requests
+//! Tests with more clients than the nodes can serve. The nodes must reject the excess requests
 //! and serve the others as fast as before.
 //!
 //! In reality the clients would run on other machines. So their threads have a low priority and
@@ -35,18 +35,18 @@ const VALUE_BYTES: usize = 32 << 10;
 const NORMAL_LASTS: Duration = Duration::from_secs(8);
 
 /// The error for excess requests, as in etcd.
-const REFUSAL: &str = "etcdserver: too many requests";
+const REJECTION: &str = "etcdserver: too many requests";
 
 /// The error of a client after the timeout [`CALL_TIMEOUT`].
 const CLIENT_TIMED_OUT: &str = "no answer within";
 
-/// How long a client waits after a refusal.
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(500);
+/// How long a client waits after a rejection.
+const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(500);
 
-/// The number of probe clients. They measure how long the node needs for a refusal.
+/// The number of probe clients. They measure how long the node needs for a rejection.
 const PROBES: usize = 64;
 
-/// How long a probe client waits after a refusal.
+/// How long a probe client waits after a rejection.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// The bandwidth of slow links between the nodes, in bytes per second. It is so low that the
@@ -59,11 +59,11 @@ const MIN_THROUGHPUT: f64 = 0.8;
 /// machine, so the limit is low; a node that collapses would still be far below it.
 const MIN_THROUGHPUT_BUSY: f64 = 0.25;
 
-/// The test needs at least this many refusals.
-const MIN_REFUSALS: usize = 20;
+/// The test needs at least this many rejections.
+const MIN_REJECTIONS: usize = 20;
 
-/// The longest time of 99 percent of the refusals.
-const REFUSED_WITHIN: Duration = Duration::from_millis(100);
+/// The longest time of 99 percent of the rejections.
+const REJECTED_WITHIN: Duration = Duration::from_millis(100);
 
 /// The largest memory of a node, in bytes.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
@@ -76,9 +76,9 @@ const ATTEMPTS: usize = 3;
 #[derive(Default)]
 struct Outcome {
     done: u64,
-    /// The time of each refusal.
-    refused: Vec<Duration>,
-    /// The errors that are not refusals.
+    /// The time of each rejection.
+    rejected: Vec<Duration>,
+    /// The errors that are not rejections.
     other_errors: Vec<String>,
 }
 
@@ -91,28 +91,28 @@ enum Bottleneck {
     Processors,
 }
 
-/// With slow links, the nodes must refuse excess requests immediately.
+/// With slow links, the nodes must reject excess requests immediately.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_slow_links_excess_requests_are_refused_at_once() {
+async fn with_slow_links_excess_requests_are_rejected_at_once() {
     overload(Bottleneck::Links, Duration::from_secs(20)).await;
 }
 
-/// With busy processors, the nodes must refuse excess requests and still serve the others. The
+/// With busy processors, the nodes must reject excess requests and still serve the others. The
 /// time of an answer is not checked, because the clients wait for a processor, too.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_busy_processors_excess_requests_are_refused() {
+async fn with_busy_processors_excess_requests_are_rejected() {
     overload(Bottleneck::Processors, Duration::from_secs(20)).await;
 }
 
 /// As the first test, but longer, to notice memory that grows slowly.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes; run by `make proofs`"]
-async fn excess_requests_are_refused_at_once_for_two_minutes() {
+async fn excess_requests_are_rejected_at_once_for_two_minutes() {
     overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }
 
 /// Overloads a cluster. The leader and the throughput must stay, memory must be limited, and
-/// refusals must be fast.
+/// rejections must be fast.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
     raise_open_files();
     let mut failures = Vec::new();
@@ -128,12 +128,12 @@ async fn overload(bottleneck: Bottleneck, duration: Duration) {
 
 /// One attempt. Conditions that do not depend on the speed of the machine are asserted.
 ///
-/// The time of refusals is measured by probe clients with their own thread. The other clients
+/// The time of rejections is measured by probe clients with their own thread. The other clients
 /// share threads and wait for each other, so their times say nothing about the nodes.
 ///
 /// # Errors
 ///
-/// If the throughput was too low, or there were too few refusals, or they were slow.
+/// If the throughput was too low, or there were too few rejections, or they were slow.
 async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(), String> {
     let mut cluster = TestCluster::start(3, &[]).await;
     let network = match bottleneck {
@@ -172,12 +172,12 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     let memory: Vec<u64> = cluster.pids().into_iter().map(peak_memory).collect();
     println!(
         "{before:.0} and {after:.0} writes a second before and after, {during:.0} in the overload; \
-         refused: {} as seen by the probes {:?}, {} as seen by the other clients {:?}; \
+         rejected: {} as seen by the probes {:?}, {} as seen by the other clients {:?}; \
          at most {memory:?} bytes; errors {:?}",
-        by_probes.refused.len(),
-        quantiles(&mut by_probes.refused),
-        all.refused.len(),
-        quantiles(&mut all.refused),
+        by_probes.rejected.len(),
+        quantiles(&mut by_probes.rejected),
+        all.rejected.len(),
+        quantiles(&mut all.rejected),
         all.other_errors,
     );
     for node in 0..cluster.size() {
@@ -185,14 +185,14 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
         assert_eq!(status.raft_term, term, "there was an election");
     }
     assert!(memory.iter().all(|bytes| *bytes <= MAX_MEMORY_BYTES), "memory in bytes: {memory:?}");
-    let (refused, min_part) = match bottleneck {
-        Bottleneck::Links => (by_probes.refused.len(), MIN_THROUGHPUT),
+    let (rejected, min_part) = match bottleneck {
+        Bottleneck::Links => (by_probes.rejected.len(), MIN_THROUGHPUT),
         Bottleneck::Processors => {
-            (by_probes.refused.len() + all.refused.len(), MIN_THROUGHPUT_BUSY)
+            (by_probes.rejected.len() + all.rejected.len(), MIN_THROUGHPUT_BUSY)
         }
     };
-    if refused < MIN_REFUSALS {
-        return Err("too few requests were refused, so there was no overload".to_owned());
+    if rejected < MIN_REJECTIONS {
+        return Err("too few requests were rejected, so there was no overload".to_owned());
     }
     if during < min_part * best {
         return Err(format!("{during:.0} writes a second in the overload, {best:.0} normally"));
@@ -201,11 +201,11 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
         all.other_errors.retain(|error| !error.contains(CLIENT_TIMED_OUT));
     }
     if !all.other_errors.is_empty() {
-        return Err(format!("not served, and not refused either: {:?}", all.other_errors));
+        return Err(format!("not served, and not rejected either: {:?}", all.other_errors));
     }
-    let [.., nearly_all] = quantiles(&mut by_probes.refused);
-    if bottleneck == Bottleneck::Links && nearly_all > REFUSED_WITHIN {
-        return Err(format!("refusals take {nearly_all:?}"));
+    let [.., nearly_all] = quantiles(&mut by_probes.rejected);
+    if bottleneck == Bottleneck::Links && nearly_all > REJECTED_WITHIN {
+        return Err(format!("rejections take {nearly_all:?}"));
     }
     Ok(())
 }
@@ -216,7 +216,7 @@ fn quantiles(times: &mut [Duration]) -> [Duration; 3] {
     [50, 90, 99].map(|part| times.get(times.len() * part / 100).copied().unwrap_or_default())
 }
 
-/// A few clients with their own thread, which measure the time of refusals.
+/// A few clients with their own thread, which measure the time of rejections.
 struct ProbeClients {
     must_stop: Arc<AtomicBool>,
     thread: JoinHandle<Outcome>,
@@ -253,7 +253,8 @@ async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
         let writing = runtime.spawn(async move {
             let must_stop = Arc::new(AtomicBool::new(false));
             let stopped = Arc::clone(&must_stop);
-            let writing = write_until(stopped, &endpoint, "overload", clients, PAUSE_AFTER_REFUSAL);
+            let writing =
+                write_until(stopped, &endpoint, "overload", clients, PAUSE_AFTER_REJECTION);
             let stop = async {
                 tokio::time::sleep(duration).await;
                 must_stop.store(true, Ordering::Relaxed);
@@ -274,7 +275,7 @@ async fn write_until(
     endpoint: &str,
     name: &'static str,
     clients: usize,
-    after_refusal: Duration,
+    after_rejection: Duration,
 ) -> Outcome {
     let mut running = JoinSet::new();
     for client in 0..clients {
@@ -282,12 +283,12 @@ async fn write_until(
         // Each client writes its share of the keys.
         let keys = (client..KEYS).step_by(clients).map(|key| Bytes::from(format!("{name}/{key}")));
         let must_stop = Arc::clone(&must_stop);
-        running.spawn(write_one(keys.collect(), connection, must_stop, after_refusal));
+        running.spawn(write_one(keys.collect(), connection, must_stop, after_rejection));
     }
     let mut all = Outcome::default();
     for one in running.join_all().await {
         all.done += one.done;
-        all.refused.extend(one.refused);
+        all.rejected.extend(one.rejected);
         all.other_errors.extend(one.other_errors);
     }
     all.other_errors.sort_unstable();
@@ -300,7 +301,7 @@ async fn write_one(
     keys: Vec<Bytes>,
     mut connection: Connection,
     must_stop: Arc<AtomicBool>,
-    after_refusal: Duration,
+    after_rejection: Duration,
 ) -> Outcome {
     let mut outcome = Outcome::default();
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
@@ -312,9 +313,9 @@ async fn write_one(
         let began = Instant::now();
         match connection.put(put, CALL_TIMEOUT).await {
             Ok(_) => outcome.done += 1,
-            Err(status) if status.message() == REFUSAL => {
-                outcome.refused.push(began.elapsed());
-                tokio::time::sleep(after_refusal).await;
+            Err(status) if status.message() == REJECTION => {
+                outcome.rejected.push(began.elapsed());
+                tokio::time::sleep(after_rejection).await;
             }
             Err(status) => {
                 outcome.other_errors.push(format!("{}: {}", status.code(), status.message()))

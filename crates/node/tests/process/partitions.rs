@@ -7,15 +7,15 @@ use tonic::Code;
 
 use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster};
 
-/// The maximum time until a node refuses a request that it cannot serve: etcd's request timeout
+/// The maximum time until a node rejects a request that it cannot serve: etcd's request timeout
 /// plus an election timeout.
-const MAX_REFUSAL_TIME: Duration = Duration::from_secs(8);
+const MAX_REJECTION_TIME: Duration = Duration::from_secs(8);
 
 /// The longest time until all nodes have the same data after the partition has healed.
 const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 
 /// The leader and one follower are separated from the other three nodes. They must serve
-/// serializable reads and refuse all requests that need a majority. When the partition has healed,
+/// serializable reads and reject all requests that need a majority. When the partition has healed,
 /// all nodes must have the same data within seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_serves_only_serializable_reads() {
@@ -50,7 +50,7 @@ async fn a_minority_serves_only_serializable_reads() {
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
             assert_eq!(status.message(), "etcdserver: request timed out");
         }
-        assert!(began.elapsed() < 2 * MAX_REFUSAL_TIME, "both took {:?}", began.elapsed());
+        assert!(began.elapsed() < 2 * MAX_REJECTION_TIME, "both took {:?}", began.elapsed());
     }
 
     load.wait_for_more_writes(1_000).await;

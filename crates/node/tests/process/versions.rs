@@ -19,13 +19,13 @@ use super::harness::{Load, STEP_TIMEOUT, TestCluster};
 /// The protocol version of the upgraded member.
 const OTHER_VERSION: u32 = 99;
 
-/// How many connections each side refuses in this test.
-const REFUSALS: usize = 6;
+/// How many connections each side rejects in this test.
+const REJECTIONS: usize = 6;
 
-/// Both sides must refuse each other and log the reason once. The majority must accept writes.
+/// Both sides must reject each other and log the reason once. The majority must accept writes.
 /// With the right version, the member must work again.
 #[tokio::test(flavor = "multi_thread")]
-async fn another_protocol_version_is_refused_by_both_sides() {
+async fn another_protocol_version_is_rejected_by_both_sides() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let [upgraded, other] = cluster.others(leader)[..] else {
@@ -41,8 +41,8 @@ async fn another_protocol_version_is_refused_by_both_sides() {
     let address = cluster.peer_url(upgraded);
     let address = address.strip_prefix("http://").expect("it is a URL");
     let address: SocketAddr = address.parse().expect("it is an address");
-    let (refusals, mut refused) = watch::channel(0);
-    let service = PeerServer::new(Upgraded { refusals });
+    let (rejections, mut rejected) = watch::channel(0);
+    let service = PeerServer::new(Upgraded { rejections });
     let upgrade = tokio::spawn(Server::builder().add_service(service).serve(address));
     let hello = wire::Hello {
         protocol_version: OTHER_VERSION,
@@ -54,28 +54,28 @@ async fn another_protocol_version_is_refused_by_both_sides() {
         lane: wire::Lane::Urgent.into(),
         addresses: Vec::new(),
     };
-    for _ in 0..REFUSALS {
-        let refusal = send_hello(&cluster.peer_url(leader), hello.clone()).await;
-        assert_eq!(refusal.reason(), wire::refusal::Reason::ProtocolVersion);
+    for _ in 0..REJECTIONS {
+        let rejection = send_hello(&cluster.peer_url(leader), hello.clone()).await;
+        assert_eq!(rejection.reason(), wire::rejection::Reason::ProtocolVersion);
         assert_eq!(
-            (refusal.expected, refusal.found),
+            (rejection.expected, rejection.found),
             (u64::from(PROTOCOL_VERSION), u64::from(OTHER_VERSION))
         );
     }
     let enough =
-        tokio::time::timeout(STEP_TIMEOUT, refused.wait_for(|refused| *refused >= REFUSALS));
+        tokio::time::timeout(STEP_TIMEOUT, rejected.wait_for(|rejected| *rejected >= REJECTIONS));
     enough.await.expect("the others dial again").expect("it runs");
     let why =
         format!("the peer has protocol version {OTHER_VERSION}, this node {PROTOCOL_VERSION}");
     for (node, by_peer, times) in [(leader, true, 1), (leader, false, 1), (other, true, 1)] {
-        let log = fs::read_to_string(cluster.folder().join(format!("n{}.log", node + 1)));
+        let log = fs::read_to_string(cluster.directory().join(format!("n{}.log", node + 1)));
         let log = log.expect("the node writes a log");
-        let refusals_logged = log.lines().filter(|line| {
-            line.contains("handshake refused")
+        let rejections_logged = log.lines().filter(|line| {
+            line.contains("handshake rejected")
                 && line.contains(&why)
                 && line.contains(&format!("\"by_peer\":{by_peer}"))
         });
-        assert_eq!(refusals_logged.count(), times, "node {node}, by the peer: {by_peer}\n{log}");
+        assert_eq!(rejections_logged.count(), times, "node {node}, by the peer: {by_peer}\n{log}");
     }
 
     upgrade.abort();
@@ -87,22 +87,22 @@ async fn another_protocol_version_is_refused_by_both_sides() {
     cluster.verify(&record).await;
 }
 
-/// Sends a hello to a node, which must refuse it. Returns the refusal. A hello is the first message
+/// Sends a hello to a node, which must reject it. Returns the rejection. A hello is the first message
 /// of a lane, which is a stream between two nodes.
-async fn send_hello(url: &str, hello: wire::Hello) -> wire::Refusal {
+async fn send_hello(url: &str, hello: wire::Hello) -> wire::Rejection {
     let mut peer = PeerClient::connect(url.to_owned()).await.expect("the port is served");
     let greeting = wire::LaneRequest { message: Some(Question::Hello(hello)) };
     let replies = peer.open_lane(iter([greeting])).await.expect("a hello is answered");
     let first = replies.into_inner().message().await.expect("the answer is valid");
     match first.and_then(|reply| reply.message) {
-        Some(Reply::Refusal(refusal)) => refusal,
-        other => panic!("not refused: {other:?}"),
+        Some(Reply::Rejection(rejection)) => rejection,
+        other => panic!("not rejected: {other:?}"),
     }
 }
 
-/// A server with another version, which refuses all nodes.
+/// A server with another version, which rejects all nodes.
 struct Upgraded {
-    refusals: watch::Sender<usize>,
+    rejections: watch::Sender<usize>,
 }
 
 fn other_version() -> Status {
@@ -117,13 +117,13 @@ impl Peer for Upgraded {
         &self,
         _: Request<Streaming<wire::LaneRequest>>,
     ) -> Result<Response<Self::OpenLaneStream>, Status> {
-        self.refusals.send_modify(|refusals| *refusals += 1);
-        let refusal = wire::Refusal {
-            reason: wire::refusal::Reason::ProtocolVersion.into(),
+        self.rejections.send_modify(|rejections| *rejections += 1);
+        let rejection = wire::Rejection {
+            reason: wire::rejection::Reason::ProtocolVersion.into(),
             expected: OTHER_VERSION.into(),
             found: PROTOCOL_VERSION.into(),
         };
-        let reply = wire::LaneReply { message: Some(Reply::Refusal(refusal)) };
+        let reply = wire::LaneReply { message: Some(Reply::Rejection(rejection)) };
         Ok(Response::new(iter([Ok(reply)])))
     }
 

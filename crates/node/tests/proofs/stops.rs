@@ -1,4 +1,4 @@
-//! Tests of a leader that gets SIGTERM, and of a member whose data folder was deleted.
+//! Tests of a leader that gets SIGTERM, and of a member whose data directory was deleted.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,14 +54,14 @@ async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
     cluster.verify(&record).await;
 }
 
-/// The data folder of a member is deleted. The member must refuse to start, and the others must
+/// The data directory of a member is deleted. The member must refuse to start, and the others must
 /// accept writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_a_deleted_folder_does_not_start() {
+async fn a_member_with_a_deleted_directory_does_not_start() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let wiped = cluster.others(leader)[0];
-    wait_until_folders_are_recorded(&mut cluster, leader).await;
+    wait_until_directories_are_recorded(&mut cluster, leader).await;
     let endpoints: Vec<String> = cluster
         .others(wiped)
         .into_iter()
@@ -70,29 +70,31 @@ async fn a_member_with_a_deleted_folder_does_not_start() {
     let load = Load::start("wiped", &endpoints, 4);
     load.wait_for_writes(200).await;
     cluster.kill_node(wiped);
-    let folder = cluster.folder().join(format!("n{}", wiped + 1));
-    fs::remove_dir_all(&folder).expect("its folder can be removed");
+    let directory = cluster.directory().join(format!("n{}", wiped + 1));
+    fs::remove_dir_all(&directory).expect("its directory can be removed");
 
     let node = cluster.process(wiped);
     node.start().expect("the program starts");
     let status = node.wait(STEP_TIMEOUT).expect("and ends by itself");
     let log = node.log_end();
     assert_eq!(status.code(), Some(1), "{log}");
-    for words in ["was in the cluster before with the data folder", "bring the old folder back"] {
+    for words in
+        ["was in the cluster before with the data directory", "bring the old directory back"]
+    {
         assert!(log.contains(words), "{words:?} is not in\n{log}");
     }
     load.wait_for_more_writes(200).await;
     let record = load.stop().await;
     assert_eq!(record.unknown(), 0, "two of three nodes are enough");
-    println!("a wiped member was refused while the others took {} writes", record.acknowledged());
+    println!("a wiped member was rejected while the others took {} writes", record.acknowledged());
 }
 
 /// Waits until the storage ids of the members are recorded. This is the first change of the
 /// membership.
-async fn wait_until_folders_are_recorded(cluster: &mut TestCluster, leader: usize) {
+async fn wait_until_directories_are_recorded(cluster: &mut TestCluster, leader: usize) {
     let log = cluster.process(leader).spec().log.clone();
     cluster
-        .until("the record of the folders", STEP_TIMEOUT, async |_| {
+        .until("the record of the directories", STEP_TIMEOUT, async |_| {
             let text = fs::read_to_string(&log).expect("the leader has a log");
             Ok(text.contains("membership changed").then_some(()))
         })

@@ -14,7 +14,7 @@ const MAX_CALLS: u64 = 4;
 const ROUNDS: u64 = 1_000;
 
 #[tokio::test]
-async fn calls_above_the_limit_are_refused_until_others_are_answered() {
+async fn calls_above_the_limit_are_rejected_until_others_are_answered() {
     let mut node = TestNode::new();
     node.config.limits.admitted_requests = MAX_CALLS;
     let (replica, handle) = node.start_as_leader().await;
@@ -23,11 +23,11 @@ async fn calls_above_the_limit_are_refused_until_others_are_answered() {
         let mut writes = write_while_log_hangs(&node, &handle, texts).await;
         assert_eq!(handle.pending_calls(), MAX_CALLS, "round {round}");
         match write(&handle, "one too many").await {
-            Err(CallError::TooMany(refused)) => assert_eq!(refused.requests, MAX_CALLS),
+            Err(CallError::TooMany(rejected)) => assert_eq!(rejected.requests, MAX_CALLS),
             other => panic!("round {round}: there are too many calls, but {other:?}"),
         }
-        let refused = in_time("a refusal", handle.read_index(TIMEOUT)).await;
-        assert!(matches!(refused, Err(CallError::TooMany(_))), "round {round}: {refused:?}");
+        let rejected = in_time("a rejection", handle.read_index(TIMEOUT)).await;
+        assert!(matches!(rejected, Err(CallError::TooMany(_))), "round {round}: {rejected:?}");
         // One client stops waiting. Its call must still end, and then it no longer counts.
         let abandoned = writes.remove((round % MAX_CALLS) as usize);
         abandoned.abort();

@@ -109,7 +109,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
     assert!(matches!(replica.stop().await, Ending::Stopped));
 }
 
-/// Waits until the replica has ended, and checks that it refuses all later calls.
+/// Waits until the replica has ended, and checks that it rejects all later calls.
 async fn ended(replica: &Replica<Reply>, handle: &ReplicaHandle<Reply>) -> Ending {
     let ending = in_time("it ends", replica.wait()).await;
     let late = CallError::Request(RequestError::NotDone(NotDone::Stopping));

@@ -64,7 +64,7 @@ async fn input_that_arrives_during_a_run_is_handled_after_it() {
     let (replica, handle) = node.start_as_leader().await;
     chain.handle.set(handle.clone()).unwrap_or_else(|_| panic!("it is set once"));
     let began = Instant::now();
-    handle.deliver(refused());
+    handle.deliver(rejected());
     until("the chain ends", || chain.left.load(Ordering::SeqCst) == 0).await;
     assert!(began.elapsed() < MAX_CALL, "it waited for a timer: {:?}", began.elapsed());
     assert!(matches!(replica.stop().await, Ending::Stopped));
@@ -78,19 +78,19 @@ struct Chain {
 
 impl Observer for Chain {
     fn notice(&self, notice: &Notice) {
-        if matches!(notice, Notice::PeerRefused { .. })
+        if matches!(notice, Notice::PeerRejected { .. })
             && self.left.fetch_sub(1, Ordering::SeqCst) > 1
             && let Some(handle) = self.handle.get()
         {
-            handle.deliver(refused());
+            handle.deliver(rejected());
         }
     }
 }
 
 /// An event that only causes a notice to the observer.
-fn refused() -> TransportEvent {
+fn rejected() -> TransportEvent {
     let error = HandshakeError::Cluster { expected: 1, found: 2 };
-    TransportEvent::Refused { peer: NodeId(2), by_peer: false, error }
+    TransportEvent::Rejected { peer: NodeId(2), by_peer: false, error }
 }
 
 /// The worker may run on a thread of the transport or of a client. This thread must survive the
@@ -101,7 +101,7 @@ async fn a_panic_of_the_raft_worker_ends_the_replica_and_not_the_thread_that_ran
     node.observer = Arc::new(PanickingObserver);
     let (replica, handle) = node.start_as_leader().await;
     write(&handle, "before").await.expect("it leads");
-    handle.deliver(refused());
+    handle.deliver(rejected());
     match in_time("it ends", replica.wait()).await {
         Ending::Panicked(message) => assert_eq!(message, "a panic for this test"),
         other => panic!("it ended with another reason: {other}"),
@@ -115,6 +115,6 @@ struct PanickingObserver;
 
 impl Observer for PanickingObserver {
     fn notice(&self, notice: &Notice) {
-        assert!(!matches!(notice, Notice::PeerRefused { .. }), "a panic for this test");
+        assert!(!matches!(notice, Notice::PeerRejected { .. }), "a panic for this test");
     }
 }

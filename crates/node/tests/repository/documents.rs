@@ -3,7 +3,7 @@
 use super::sources::{self, Source};
 
 /// A text that begins like this is a path of this repository.
-const FOLDERS: &[&str] = &["crates/", "docs/", "proto/", "scripts/", ".ci/"];
+const DIRECTORIES: &[&str] = &["crates/", "docs/", "proto/", "scripts/", ".ci/"];
 
 #[test]
 fn files_named_in_documents_exist() {
@@ -18,9 +18,9 @@ fn every_file_of_the_core_is_mapped_to_the_paper() {
     let map = sources::read("docs/paper-to-code.md");
     for source in sources::files(&["crates/raft-core/src"], "rs") {
         let name = source.path.trim_start_matches("crates/raft-core/src/");
-        let is_folder = name.ends_with("/mod.rs");
+        let is_dir = name.ends_with("/mod.rs");
         assert!(
-            is_folder || map.text.contains(&format!("`{name}`")),
+            is_dir || map.text.contains(&format!("`{name}`")),
             "{} has no row for `{name}`: say which section it implements",
             map.path
         );
@@ -44,7 +44,7 @@ fn a_missing_file_is_reported() {
     );
 }
 
-/// All documents, including those in the root folder.
+/// All documents, including those in the root directory.
 fn documents() -> Vec<Source> {
     let mut documents = sources::files(&["docs", "crates"], "md");
     let in_root =
@@ -55,10 +55,10 @@ fn documents() -> Vec<Source> {
 
 /// Reports paths that do not exist and are in the document, as code or as the target of a link.
 fn missing(document: &Source, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
-    let folder = document.path.rsplit_once('/').map_or("", |(folder, _)| folder);
+    let directory = document.path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let as_code = between(&document.text, '`', '`')
         .into_iter()
-        .filter(|name| FOLDERS.iter().any(|folder| name.starts_with(folder)))
+        .filter(|name| DIRECTORIES.iter().any(|directory| name.starts_with(directory)))
         // A name with one of these characters is a pattern, not a path.
         .filter(|name| !name.contains([' ', '*', '<', 'N']))
         .map(|name| name.split("::").next().unwrap_or(name).trim_end_matches('/').to_owned());
@@ -69,7 +69,7 @@ fn missing(document: &Source, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
         .filter_map(|rest| rest.split_once(')'))
         .map(|(target, _)| target.split('#').next().unwrap_or(target))
         .filter(|target| !target.is_empty() && !target.contains("://"))
-        .map(|target| resolve(folder, target));
+        .map(|target| resolve(directory, target));
     as_code
         .chain(as_links)
         .filter(|path| !exists(path))
@@ -91,9 +91,9 @@ fn between(text: &str, open: char, close: char) -> Vec<&str> {
     found
 }
 
-/// The target of a relative link, as a path from the root folder.
-fn resolve(folder: &str, target: &str) -> String {
-    let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
+/// The target of a relative link, as a path from the root directory.
+fn resolve(directory: &str, target: &str) -> String {
+    let mut parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/').filter(|part| !part.is_empty() && *part != ".") {
         if part == ".." {
             parts.pop();

@@ -163,11 +163,11 @@ fn unplanted(rows: &[Row], planted: &BTreeMap<String, Vec<String>>) -> Vec<Strin
 
 /// The names of the scripts about failures, in order.
 fn scripts() -> Vec<String> {
-    let folder = sources::root().join(SCRIPTS);
-    let files = std::fs::read_dir(&folder)
+    let directory = sources::root().join(SCRIPTS);
+    let files = std::fs::read_dir(&directory)
         .unwrap_or_else(|error| panic!("{SCRIPTS} cannot be listed: {error}"));
     let name = |file: std::io::Result<std::fs::DirEntry>| {
-        file.expect("a folder can be listed").file_name().to_string_lossy().into_owned()
+        file.expect("a directory can be listed").file_name().to_string_lossy().into_owned()
     };
     let mut names: Vec<String> = files.map(name).collect();
     names.sort();

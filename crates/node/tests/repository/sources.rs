@@ -13,12 +13,12 @@ pub struct Source {
 
 /// The root of the repository.
 pub fn root() -> PathBuf {
-    crate_folder().ancestors().nth(2).expect("crates/node lies two folders deep").to_owned()
+    crate_dir().ancestors().nth(2).expect("crates/node lies two directories deep").to_owned()
 }
 
-/// The folder of this crate. The variable is read at run time, because this binary may have
-/// been compiled in another checkout with the same target folder.
-fn crate_folder() -> PathBuf {
+/// The directory of this crate. The variable is read at run time, because this binary may have
+/// been compiled in another checkout with the same target directory.
+fn crate_dir() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }
@@ -30,12 +30,12 @@ pub fn read(path: &str) -> Source {
     Source { path: path.to_owned(), text }
 }
 
-/// All files with this extension in these folders and below them, sorted by path. Missing
-/// folders are ignored.
-pub fn files(folders: &[&str], extension: &str) -> Vec<Source> {
+/// All files with this extension in these directories and below them, sorted by path. Missing
+/// directories are ignored.
+pub fn files(directories: &[&str], extension: &str) -> Vec<Source> {
     let mut paths = Vec::new();
-    for folder in folders {
-        collect(&root().join(folder), extension, &mut paths);
+    for directory in directories {
+        collect(&root().join(directory), extension, &mut paths);
     }
     paths.sort();
     let root = root();
@@ -53,10 +53,10 @@ pub fn rust() -> Vec<Source> {
     sources
 }
 
-fn collect(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
+    let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries {
-        let path = entry.expect("a folder can be listed").path();
+        let path = entry.expect("a directory can be listed").path();
         if path.is_dir() {
             if !path.ends_with("target") {
                 collect(&path, extension, found);

@@ -2,10 +2,10 @@
 
 use super::sources::{self, Source};
 
-/// Words that are forbidden in the code of some folders. Comments may use them.
+/// Words that are forbidden in the code of some directories. Comments may use them.
 struct Ban {
-    folders: &'static [&'static str],
-    /// Subfolders without this rule.
+    directories: &'static [&'static str],
+    /// Subdirectories without this rule.
     but: &'static [&'static str],
     words: &'static [&'static str],
     why: &'static str,
@@ -13,13 +13,13 @@ struct Ban {
 
 const BANS: &[Ban] = &[
     Ban {
-        folders: &["crates/raft-core/src/", "crates/node/src/driver/"],
+        directories: &["crates/raft-core/src/", "crates/node/src/driver/"],
         but: &[],
         words: &["async fn", "std::thread", "tokio", "tracing::", "println!"],
         why: "the protocol and the driver have no threads and no I/O",
     },
     Ban {
-        folders: &[
+        directories: &[
             "crates/raft-core/src/",
             "crates/node/src/driver/",
             "crates/kv-statemachine/src/",
@@ -30,7 +30,7 @@ const BANS: &[Ban] = &[
         why: "the same input must give the same output, byte for byte",
     },
     Ban {
-        folders: &[
+        directories: &[
             "crates/raft-core/",
             "crates/raft-storage/",
             "crates/kv-statemachine/",
@@ -42,7 +42,7 @@ const BANS: &[Ban] = &[
         why: "generated types stop at the codecs",
     },
     Ban {
-        folders: &["crates/", "proto/"],
+        directories: &["crates/", "proto/"],
         but: &["crates/node/tests/repository/"],
         words: &["dbg!(", "todo!(", "unimplemented!(", "unsafe {"],
         why: "unfinished or unsafe code is not allowed",
@@ -73,7 +73,8 @@ fn banned_words_do_not_occur() {
 
 #[test]
 fn a_banned_word_is_reported_with_its_place() {
-    let bans = [Ban { folders: &["core/"], but: &["core/codec/"], words: &["tokio"], why: "pure" }];
+    let bans =
+        [Ban { directories: &["core/"], but: &["core/codec/"], words: &["tokio"], why: "pure" }];
     let text = "// tokio is not used\nlet a = 1; // nor tokio here\nuse tokio::spawn;\n";
     let source = |path: &str| Source { path: path.to_owned(), text: text.to_owned() };
     assert_eq!(banned_words(&source("core/a.rs"), &bans), ["core/a.rs:3 says `tokio`: pure"]);
@@ -86,9 +87,11 @@ fn a_banned_word_is_reported_with_its_place() {
 }
 
 fn banned_words(source: &Source, bans: &[Ban]) -> Vec<String> {
-    let lies_in = |folders: &[&str]| folders.iter().any(|folder| source.path.starts_with(folder));
+    let lies_in = |directories: &[&str]| {
+        directories.iter().any(|directory| source.path.starts_with(directory))
+    };
     let mut found = Vec::new();
-    for ban in bans.iter().filter(|ban| lies_in(ban.folders) && !lies_in(ban.but)) {
+    for ban in bans.iter().filter(|ban| lies_in(ban.directories) && !lies_in(ban.but)) {
         for (number, line) in source.text.lines().enumerate() {
             let code = without_comment(line);
             for word in ban.words.iter().filter(|word| has_word(code, word)) {

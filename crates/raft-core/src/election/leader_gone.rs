@@ -1,8 +1,8 @@
 //! Faster elections when the leader's process has ended (docs/rules.md, rule 4).
 //!
 //! The transport reports that a process has ended when the connections in both directions are
-//! closed, and a redial is refused or reaches a new process of the node. A follower with such a
-//! report about its leader no longer refuses votes because of that leader, and campaigns within
+//! closed, and a redial is rejected or reaches a new process of the node. A follower with such a
+//! report about its leader no longer rejects votes because of that leader, and campaigns within
 //! milliseconds instead of an election timeout.
 //!
 //! No node relies on the report of another one. An election still needs a majority that noticed by
@@ -35,7 +35,7 @@ impl GoneLeader {
 const RANK_STEP: Duration = Duration::from_millis(25);
 /// The maximum random part of that delay.
 const RANK_JITTER: Duration = Duration::from_millis(10);
-/// The minimum delay before the next pre-vote, after one that was refused or split.
+/// The minimum delay before the next pre-vote, after one that was rejected or split.
 const RETRY_MIN: Duration = Duration::from_millis(30);
 /// The maximum delay before the next pre-vote.
 const RETRY_MAX: Duration = Duration::from_millis(150);
@@ -61,7 +61,7 @@ impl Raft {
         self.election.gone_leader =
             Some(GoneLeader { leader: peer, incarnation, reported_at: self.now });
         let rank = self.rank_without(peer);
-        let delay = RANK_STEP * rank + self.election.jitter.draw(self.ballot.term, RANK_JITTER);
+        let delay = RANK_STEP * rank + self.election.jitter.draw(self.hard_state.term, RANK_JITTER);
         self.election.deadline = self.election.deadline.min(self.now.after(delay));
     }
 
@@ -94,7 +94,7 @@ impl Raft {
     pub(crate) fn retry_soon_if_leader_gone(&mut self) {
         if self.election.gone_leader.is_some() && self.config.pre_vote {
             let span = RETRY_MAX - RETRY_MIN;
-            let delay = RETRY_MIN + self.election.jitter.draw(self.ballot.term, span);
+            let delay = RETRY_MIN + self.election.jitter.draw(self.hard_state.term, span);
             self.election.deadline = self.election.deadline.min(self.now.after(delay));
         }
     }

@@ -1,7 +1,7 @@
 //! Elections: timeout, pre-vote, campaign and votes.
 //!
 //! A follower that does not hear from a leader first asks whether it would be elected (pre-vote,
-//! thesis, section 9.6). Only then does it raise its term. Voters refuse while they hear from a
+//! thesis, section 9.6). Only then does it raise its term. Voters reject while they hear from a
 //! healthy leader (thesis, section 4.2.3).
 //!
 //! Two cases do not wait for the election timeout: the leader's process is known to have ended
@@ -19,7 +19,7 @@ use crate::message::Body;
 use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
-use crate::types::{Ballot, Incarnation, NodeId, Position, Term, Time};
+use crate::types::{HardState, Incarnation, NodeId, Position, Term, Time};
 
 pub(crate) use leader_gone::GoneLeader;
 pub use transfer::Health;
@@ -49,7 +49,7 @@ impl Raft {
     /// again and again, and so keep the other nodes from campaigning.
     pub(crate) fn reset_election_timer(&mut self) {
         let timeout = self.config.election_timeout;
-        let delay = timeout + self.election.jitter.draw(self.ballot.term, timeout / 2);
+        let delay = timeout + self.election.jitter.draw(self.hard_state.term, timeout / 2);
         self.election.deadline = self.now.after(delay);
     }
 
@@ -81,21 +81,22 @@ impl Raft {
         let mut campaign = Campaign::default();
         campaign.votes.insert(self.config.id, true);
         self.role = Role::PreCandidate(campaign);
-        let body = Body::PreVote { next: self.ballot.term.next(), last: self.log.summary().last() };
+        let body =
+            Body::PreVote { next: self.hard_state.term.next(), last: self.log.summary().last() };
         self.send_to_voters(body, Raft::send, fx);
         self.count_votes(fx);
     }
 
     /// Campaigns in the next term. `transfer` tells the voters that the leader itself requested
-    /// this election. The vote requests wait until this node's ballot is durable. Otherwise a
-    /// candidate could win, crash before its ballot is on the disk, and campaign in the same term
+    /// this election. The vote requests wait until this node's hard state is durable. Otherwise a
+    /// candidate could win, crash before its hard state is on the disk, and campaign in the same term
     /// again: one term would have two leaders.
     pub(crate) fn campaign(&mut self, transfer: bool, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
-        self.write_ballot(self.ballot.term.next(), Some(self.config.id), fx);
-        let ballot_write = self.log.writes().last_issued();
-        self.role = Role::Candidate(Campaign { ballot_write, ..Campaign::default() });
+        self.write_hard_state(self.hard_state.term.next(), Some(self.config.id), fx);
+        let hard_state_write = self.log.writes().last_issued();
+        self.role = Role::Candidate(Campaign { hard_state_write, ..Campaign::default() });
         let body = Body::Vote { last: self.log.summary().last(), transfer };
         if has_planted_bug!(self.config, CandidateBeforeDurable) {
             self.send_to_voters(body, Raft::send, fx);
@@ -107,29 +108,29 @@ impl Raft {
 
     /// Writes term and vote as one record. With a higher term, messages of the old term that still
     /// wait are dropped.
-    pub(crate) fn write_ballot(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
-        invariant!(term >= self.ballot.term, "the term never decreases");
-        let keeps_vote = self.ballot.vote.is_none() || self.ballot.vote == vote;
-        invariant!(term > self.ballot.term || keeps_vote, "one vote a term");
-        if term > self.ballot.term {
+    pub(crate) fn write_hard_state(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
+        invariant!(term >= self.hard_state.term, "the term never decreases");
+        let keeps_vote = self.hard_state.vote.is_none() || self.hard_state.vote == vote;
+        invariant!(term > self.hard_state.term || keeps_vote, "one vote a term");
+        if term > self.hard_state.term {
             self.outbox.clear();
         }
         if has_planted_bug!(self.config, VoteBeforeTerm)
-            && term > self.ballot.term
+            && term > self.hard_state.term
             && vote.is_some()
         {
-            let write = self.log.write_ballot(self.now, Ballot { vote, ..self.ballot });
+            let write = self.log.write_hard_state(self.now, HardState { vote, ..self.hard_state });
             fx.push(Effect::Persist(write));
         }
-        self.ballot = Ballot { term, vote };
-        let write = self.log.write_ballot(self.now, self.ballot);
+        self.hard_state = HardState { term, vote };
+        let write = self.log.write_hard_state(self.now, self.hard_state);
         fx.push(Effect::Persist(write));
     }
 
-    /// Counts a candidate's own vote when its ballot is durable.
+    /// Counts a candidate's own vote when its hard state is durable.
     pub(crate) fn count_own_vote(&mut self, fx: &mut Effects) {
         let Role::Candidate(campaign) = &mut self.role else { return };
-        let may_count = self.log.writes().is_persisted(campaign.ballot_write)
+        let may_count = self.log.writes().is_persisted(campaign.hard_state_write)
             || has_planted_bug!(self.config, CandidateBeforeDurable);
         if may_count && campaign.votes.insert(self.config.id, true).is_none() {
             self.count_votes(fx);
@@ -145,7 +146,7 @@ impl Raft {
         fx: &mut Effects,
     ) {
         match &mut self.role {
-            Role::PreCandidate(campaign) if next == self.ballot.term.next() => {
+            Role::PreCandidate(campaign) if next == self.hard_state.term.next() => {
                 campaign.votes.entry(from).or_insert(granted);
                 self.count_votes(fx);
             }
@@ -160,9 +161,9 @@ impl Raft {
                 || has_planted_bug!(self.config, CandidateBeforeDurable)
         };
         match &mut self.role {
-            // The requests are sent when the ballot is durable. An answer that comes earlier does
+            // The requests are sent when the hard state is durable. An answer that comes earlier does
             // not belong to this campaign.
-            Role::Candidate(campaign) if is_persisted(campaign.ballot_write) => {
+            Role::Candidate(campaign) if is_persisted(campaign.hard_state_write) => {
                 campaign.votes.entry(from).or_insert(granted);
                 self.count_votes(fx);
             }
@@ -229,8 +230,8 @@ impl Raft {
         last: Position,
         fx: &mut Effects,
     ) {
-        let refuses = self.refuses_because_of_leader(from, fx);
-        let granted = !refuses && next > self.ballot.term && self.is_up_to_date(last);
+        let rejects = self.rejects_because_of_leader(from, fx);
+        let granted = !rejects && next > self.hard_state.term && self.is_up_to_date(last);
         if granted {
             self.yield_to_better(from, last, fx);
         }
@@ -238,7 +239,7 @@ impl Raft {
     }
 
     /// Handles RequestVote (Raft paper, section 5.2, with the restriction of 5.4.1). `term` is at
-    /// least this node's term. A node with a healthy leader refuses and does not adopt the term.
+    /// least this node's term. A node with a healthy leader rejects and does not adopt the term.
     /// Otherwise a node that was cut off would depose the leader when it returns (thesis, section
     /// 4.2.3).
     pub(crate) fn on_vote(
@@ -249,19 +250,19 @@ impl Raft {
         transfer: bool,
         fx: &mut Effects,
     ) {
-        if !transfer && self.refuses_because_of_leader(from, fx) {
+        if !transfer && self.rejects_because_of_leader(from, fx) {
             self.send(from, Body::VoteReply { granted: false }, fx);
             return;
         }
-        let is_new_term = term > self.ballot.term;
+        let is_new_term = term > self.hard_state.term;
         let has_free_vote =
-            is_new_term || (self.ballot.vote.is_none() && self.known_leader().is_none());
-        let voted_for_sender = !is_new_term && self.ballot.vote == Some(from);
+            is_new_term || (self.hard_state.vote.is_none() && self.known_leader().is_none());
+        let voted_for_sender = !is_new_term && self.hard_state.vote == Some(from);
         let granted = (has_free_vote || voted_for_sender) && self.is_up_to_date(last);
         if is_new_term || (granted && !voted_for_sender) {
             self.report_if_deposed(from, fx);
             // The new term and the vote are one record.
-            self.write_ballot(term, Some(from).filter(|_| granted), fx);
+            self.write_hard_state(term, Some(from).filter(|_| granted), fx);
             self.become_follower(None, fx);
         }
         if granted {
@@ -278,17 +279,17 @@ impl Raft {
 
     /// Whether this node refuses to vote because it leads or hears from a healthy leader. A
     /// follower also asks the caller to check immediately that the leader's process still exists.
-    fn refuses_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
+    fn rejects_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
         if has_planted_bug!(self.config, IgnoresHealthyLeader) {
             return false;
         }
         #[cfg(feature = "planted-bugs")]
         if has_planted_bug!(self.config, RemembersDeadLeader)
-            && self.election.remembered == Some(self.ballot.term)
+            && self.election.remembered == Some(self.hard_state.term)
         {
             return true;
         }
-        let refuses = match &self.role {
+        let rejects = match &self.role {
             Role::Leader(_) => true,
             Role::Follower(follower) => match follower.leader {
                 Some((leader, _)) => {
@@ -303,10 +304,10 @@ impl Raft {
             },
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
-        if refuses {
+        if rejects {
             self.ignore(from, Ignored::LeaderIsHealthy, fx);
         }
-        refuses
+        rejects
     }
 }
 

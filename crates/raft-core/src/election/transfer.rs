@@ -2,7 +2,7 @@
 //! (docs/rules.md, rule 12).
 //!
 //! A transfer stops proposals, waits until the target has the whole log, and then sends it
-//! `TimeoutNow`. The target campaigns immediately, and voters do not refuse because of the current
+//! `TimeoutNow`. The target campaigns immediately, and voters do not reject because of the current
 //! leader. If the target does not take over within an election timeout, the leader continues.
 //!
 //! An operator can ask for a transfer. A leader also starts one by itself if it cannot do its work
@@ -26,7 +26,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::effect::{Effect, Effects, Ignored, Refusal, Reply, StepDownReason};
+use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, StepDownReason};
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::replication::Progress;
@@ -76,7 +76,7 @@ impl Raft {
 
     /// Transfers the leadership to a healthier voter if this leader is not healthy. Called with
     /// every heartbeat. After a transfer that failed, the next one waits, since proposals are
-    /// refused during a transfer.
+    /// rejected during a transfer.
     pub(crate) fn transfer_if_unhealthy(&mut self, fx: &mut Effects) {
         let leader_health = self.leader_health();
         let reason = match leader_health {
@@ -167,23 +167,23 @@ impl Raft {
             return;
         }
         let target = to.or_else(|| self.best_successor(Progress::can_lead));
-        let refusal = match (&self.role, target) {
-            (Role::Leader(_), _) if self.transfer.is_some() => Some(Refusal::Transferring),
+        let rejection = match (&self.role, target) {
+            (Role::Leader(_), _) if self.transfer.is_some() => Some(Rejection::Transferring),
             (Role::Leader(_), Some(id)) if self.is_transfer_target(id) => None,
-            (Role::Leader(_), _) => Some(Refusal::BadTransferTarget),
-            _ => Some(Refusal::NotLeader),
+            (Role::Leader(_), _) => Some(Rejection::BadTransferTarget),
+            _ => Some(Rejection::NotLeader),
         };
-        match (refusal, target) {
+        match (rejection, target) {
             (None, Some(to)) => {
                 self.begin_transfer(Some(ticket), to, StepDownReason::HandedOver, fx);
             }
             (reason, _) => {
-                self.refuse(ticket, reason.unwrap_or(Refusal::BadTransferTarget), fx);
+                self.reject(ticket, reason.unwrap_or(Rejection::BadTransferTarget), fx);
             }
         }
     }
 
-    /// Starts a transfer. Proposals are refused until it ends.
+    /// Starts a transfer. Proposals are rejected until it ends.
     pub(crate) fn begin_transfer(
         &mut self,
         ticket: Option<Ticket>,
@@ -218,7 +218,7 @@ impl Raft {
         if leader == to {
             fx.push(Effect::Answer { ticket, reply: Reply::Transferred(leader) });
         } else {
-            self.refuse(ticket, Refusal::LeadershipLost, fx);
+            self.reject(ticket, Rejection::LeadershipLost, fx);
         }
     }
 
@@ -226,7 +226,7 @@ impl Raft {
     pub(crate) fn expire_transfer(&mut self, fx: &mut Effects) {
         let expired = self.transfer.take_if(|transfer| transfer.deadline <= self.now);
         if let Some(Transfer { ticket: Some(ticket), .. }) = expired {
-            self.refuse(ticket, Refusal::TransferTimedOut, fx);
+            self.reject(ticket, Rejection::TransferTimedOut, fx);
         }
     }
 

@@ -14,12 +14,12 @@ use crate::config::Limits;
 use crate::effect::{Write, WriteOp};
 use crate::entry::Entry;
 use crate::planted::has_planted_bug;
-use crate::types::{Ballot, Index, NodeId, Time, TransferId, WriteSeq};
+use crate::types::{HardState, Index, NodeId, Time, TransferId, WriteSeq};
 
 pub use saved::{RestoreError, Saved};
 pub use summary::{BrokenLog, LogSizes, LogSummary, SnapshotMeta};
 
-/// The log. Each change of the log or the ballot returns the [`Write`] that makes it durable. The
+/// The log. Each change of the log or the hard state returns the [`Write`] that makes it durable. The
 /// writes form one ordered stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
@@ -82,10 +82,10 @@ impl Log {
         self.summary.last().index
     }
 
-    /// Writes a ballot.
-    pub(crate) fn write_ballot(&mut self, now: Time, ballot: Ballot) -> Write {
+    /// Writes a hard state.
+    pub(crate) fn write_hard_state(&mut self, now: Time, hard_state: HardState) -> Write {
         let seq = self.writes.issue(now, None);
-        Write { seq, op: WriteOp::Ballot(ballot) }
+        Write { seq, op: WriteOp::HardState(hard_state) }
     }
 
     /// Appends entries. They replace all entries from the first one's index on.
@@ -207,7 +207,7 @@ pub(crate) struct PendingWrites {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PendingWrite {
     seq: WriteSeq,
-    /// The log is durable up to here after this write; `None` for a ballot or a purge.
+    /// The log is durable up to here after this write; `None` for a hard state or a purge.
     reaches: Option<Index>,
     issued_at: Time,
 }

@@ -3,14 +3,14 @@
 use std::fmt;
 
 use super::{LogSummary, SnapshotMeta};
-use crate::types::{Ballot, Index};
+use crate::types::{HardState, Index};
 
 /// The saved state of a node, without the log's entries. The node reads entries only when it needs
 /// them, so a start with a long log needs no more memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// The last ballot that was written; the default one on a new node.
-    pub ballot: Ballot,
+    /// The last hard state that was written; the default one on a new node.
+    pub hard_state: HardState,
     /// The summary of the log. In a new cluster the log is empty.
     pub log: LogSummary,
     /// The state on disk has applied all entries up to here.
@@ -26,14 +26,14 @@ pub struct Saved {
 impl Saved {
     /// The state of a new node. Its log begins after `meta`.
     ///
-    /// All founders of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins later
+    /// All initial members of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins later
     /// uses the same one if it is known, and otherwise the default, which has no members. Then it
     /// waits until the leader sends the membership. Until then it does not campaign and takes no
     /// snapshots.
     pub fn bootstrap(meta: SnapshotMeta) -> Saved {
         let index = meta.position.index;
         Saved {
-            ballot: Ballot::default(),
+            hard_state: HardState::default(),
             log: LogSummary::new(meta),
             applied: index,
             committed: index,
@@ -50,8 +50,8 @@ impl Saved {
         if applied < base {
             return Err(RestoreError::LogBeginsTooLate { applied, first: base.next() });
         }
-        if last.term > self.ballot.term {
-            return Err(RestoreError::BallotBehindLog);
+        if last.term > self.hard_state.term {
+            return Err(RestoreError::HardStateBehindLog);
         }
         if self.snapshot < base {
             return Err(RestoreError::NoSnapshotForLog { snapshot: self.snapshot, base });
@@ -87,8 +87,8 @@ pub enum RestoreError {
         /// The index before the log's first one.
         base: Index,
     },
-    /// The last entry's term is above the ballot's: the ballot was lost.
-    BallotBehindLog,
+    /// The last entry's term is above the hard state's: the hard state was lost.
+    HardStateBehindLog,
 }
 
 impl fmt::Display for RestoreError {
@@ -110,9 +110,9 @@ impl fmt::Display for RestoreError {
                 "the log begins after entry {base} but the newest snapshot ends at {snapshot}: \
                  a snapshot is lost; remove this member and add it anew"
             ),
-            RestoreError::BallotBehindLog => f.write_str(
-                "the log holds entries of a later term than the ballot: \
-                 the ballot is lost; remove this member and add it anew",
+            RestoreError::HardStateBehindLog => f.write_str(
+                "the log holds entries of a later term than the hard state: \
+                 the hard state is lost; remove this member and add it anew",
             ),
         }
     }

@@ -32,7 +32,7 @@ enum Action {
     Install {
         beyond: u8,
     },
-    Ballot,
+    HardState,
     /// The disk performs `count` writes and reports the last.
     Persist {
         count: u8,
@@ -55,7 +55,7 @@ fn action() -> impl Strategy<Value = Action> {
         2 => (any::<u8>(), 1_u8..4).prop_map(|(at, count)| Action::Replace { at, count }),
         1 => any::<u8>().prop_map(|at| Action::Purge { at }),
         1 => (1_u8..9).prop_map(|beyond| Action::Install { beyond }),
-        1 => Just(Action::Ballot),
+        1 => Just(Action::HardState),
         4 => (1_u8..4).prop_map(|count| Action::Persist { count }),
         2 => (1_u8..4).prop_map(|count| Action::Apply { count }),
         2 => (0_u8..4, any::<u8>()).prop_map(|(entries, bytes)| Action::Evict { entries, bytes }),
@@ -78,7 +78,7 @@ impl List {
 
     fn write(&mut self, op: &WriteOp) {
         match op {
-            WriteOp::Ballot(_) => {}
+            WriteOp::HardState(_) => {}
             WriteOp::Append(entries) => {
                 self.entries.truncate((entries[0].index.0 - self.base - 1) as usize);
                 self.entries.extend(entries.iter().cloned());
@@ -195,8 +195,8 @@ impl Model {
                 self.issue(write);
             }
             Action::Purge { .. } | Action::Install { .. } => {}
-            Action::Ballot => {
-                let write = self.log.write_ballot(Time(0), Default::default());
+            Action::HardState => {
+                let write = self.log.write_hard_state(Time(0), Default::default());
                 self.issue(write);
             }
             Action::Persist { count } => {

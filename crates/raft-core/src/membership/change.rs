@@ -7,7 +7,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::{Leave, Member, Membership};
-use crate::effect::{Effect, Effects, Refusal, Reply, StepDownReason, StopReason};
+use crate::effect::{Effect, Effects, Rejection, Reply, StepDownReason, StopReason};
 use crate::entry::EntryKind;
 use crate::planted::has_planted_bug;
 use crate::raft::Raft;
@@ -58,11 +58,11 @@ pub enum Step {
         /// The new data.
         context: Bytes,
     },
-    /// Records the id of a member's data folder, at the first contact.
+    /// Records the id of a member's data directory, at the first contact.
     SetStorage {
         /// The member.
         id: NodeId,
-        /// The folder's id.
+        /// The directory's id.
         storage_id: u64,
     },
 }
@@ -84,7 +84,7 @@ pub enum InvalidChange {
     NotVoter(NodeId),
     /// The id was removed earlier, and ids are never used again.
     IdUsed(NodeId),
-    /// The member's data folder has another id already.
+    /// The member's data directory has another id already.
     OtherStorage(NodeId),
     /// No voter would be left.
     NoVoters,
@@ -107,7 +107,7 @@ impl Raft {
                 let position = self.append_membership(&next, fx);
                 fx.push(Effect::Answer { ticket, reply: Reply::Accepted(position) });
             }
-            Err(reason) => self.refuse(ticket, reason, fx),
+            Err(reason) => self.reject(ticket, reason, fx),
         }
     }
 
@@ -115,16 +115,16 @@ impl Raft {
     /// and the leader must know what is committed. Otherwise two leaders could each add one voter
     /// to a different uncommitted membership, and the results could have disjoint majorities
     /// (mailing list raft-dev, 2015).
-    fn next_membership(&self, change: &Change) -> Result<Membership, Refusal> {
+    fn next_membership(&self, change: &Change) -> Result<Membership, Rejection> {
         if !matches!(self.role, Role::Leader(_)) {
-            return Err(Refusal::NotLeader);
+            return Err(Rejection::NotLeader);
         }
         if self.transfer.is_some() {
-            return Err(Refusal::Transferring);
+            return Err(Rejection::Transferring);
         }
         let current = self.log.summary().membership();
         if current.is_joint() && *change != Change::LeaveJoint {
-            return Err(Refusal::InvalidChange(InvalidChange::Joint));
+            return Err(Rejection::InvalidChange(InvalidChange::Joint));
         }
         let leaves_early =
             *change == Change::LeaveJoint && has_planted_bug!(self.config, LeavesUncommittedJoint);
@@ -133,11 +133,11 @@ impl Raft {
             self.has_committed_in_term() || has_planted_bug!(self.config, ChangesBeforeOwnTerm);
         let may_change = is_committed && knows_commits;
         if !may_change && !leaves_early {
-            return Err(Refusal::ChangeInProgress);
+            return Err(Rejection::ChangeInProgress);
         }
-        let next = current.changed(change).map_err(Refusal::InvalidChange)?;
+        let next = current.changed(change).map_err(Rejection::InvalidChange)?;
         if has_planted_bug!(self.config, NoJointPhase) && next.is_joint() {
-            return next.changed(&Change::LeaveJoint).map_err(Refusal::InvalidChange);
+            return next.changed(&Change::LeaveJoint).map_err(Rejection::InvalidChange);
         }
         Ok(next)
     }
@@ -147,7 +147,7 @@ impl Raft {
     fn leave_joint(&mut self, fx: &mut Effects) {
         let membership = self.log.summary().membership();
         let began_in = self.log.summary().term_at(self.log.summary().membership_index());
-        let is_mine = began_in == Some(self.ballot.term);
+        let is_mine = began_in == Some(self.hard_state.term);
         if membership.is_joint()
             && membership.leave == Leave::Auto
             && (is_mine || !has_planted_bug!(self.config, OnlyBeginnerLeavesJoint))
@@ -190,7 +190,7 @@ impl Raft {
     fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> Position {
         let payload = next.encode();
         let index = self.append_entry(EntryKind::MEMBERSHIP, Membership::FORMAT, payload, fx);
-        Position { term: self.ballot.term, index }
+        Position { term: self.hard_state.term, index }
     }
 }
 
@@ -340,7 +340,7 @@ impl fmt::Display for InvalidChange {
             InvalidChange::IdUsed(id) => {
                 write!(f, "{id} was removed once, and ids are never used again")
             }
-            InvalidChange::OtherStorage(id) => write!(f, "{id} has another data folder"),
+            InvalidChange::OtherStorage(id) => write!(f, "{id} has another data directory"),
             InvalidChange::NoVoters => f.write_str("no voter would be left"),
             InvalidChange::NotJoint => f.write_str("the cluster is in no joint phase"),
             InvalidChange::Joint => f.write_str("a joint phase has to end first"),

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_bytes_are_refused_with_the_reason() {
+    fn invalid_bytes_are_rejected_with_the_reason() {
         let error = Membership::decode(2, &[]).expect_err("there is no format 2");
         assert_eq!(error.to_string(), "not a membership: unknown format");
     }

@@ -54,8 +54,8 @@ pub struct Membership {
 /// What the membership says about one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// The random id of its data folder. `None` until it is known. If a member has another id
-    /// later, its old folder with its votes and entries is lost (docs/rules.md, rule 13).
+    /// The random id of its data directory. `None` until it is known. If a member has another id
+    /// later, its old directory with its votes and entries is lost (docs/rules.md, rule 13).
     pub storage_id: Option<u64>,
     /// The caller's data about the member, for example its name and addresses. The core does not
     /// read it.
@@ -255,18 +255,18 @@ mod tests {
     fn each_broken_invariant_is_detected() {
         assert!(joint().is_valid());
         assert!(Membership::default().is_valid());
-        let refuses = |what: &str, change: fn(&mut Membership)| {
+        let rejects = |what: &str, change: fn(&mut Membership)| {
             let mut membership = joint();
             change(&mut membership);
             assert!(!membership.is_valid(), "{what}: {membership}");
         };
-        refuses("a voter is no member", |it| _ = it.voters.insert(NodeId(5)));
-        refuses("an outgoing voter is no member", |it| _ = it.outgoing.insert(NodeId(5)));
-        refuses("a leaving node is no member", |it| _ = it.leaving.insert(NodeId(5)));
-        refuses("a member was removed", |it| _ = it.removed.insert(NodeId(4)));
-        refuses("a member is leaving outside a joint phase", |it| it.outgoing.clear());
-        refuses("a voter is leaving", |it| _ = it.leaving.insert(NodeId(3)));
-        refuses("there are members and no voters", |it| it.voters.clear());
-        refuses("node 0 is a member", |it| _ = it.members.insert(NodeId(0), Member::default()));
+        rejects("a voter is no member", |it| _ = it.voters.insert(NodeId(5)));
+        rejects("an outgoing voter is no member", |it| _ = it.outgoing.insert(NodeId(5)));
+        rejects("a leaving node is no member", |it| _ = it.leaving.insert(NodeId(5)));
+        rejects("a member was removed", |it| _ = it.removed.insert(NodeId(4)));
+        rejects("a member is leaving outside a joint phase", |it| it.outgoing.clear());
+        rejects("a voter is leaving", |it| _ = it.leaving.insert(NodeId(3)));
+        rejects("there are members and no voters", |it| it.voters.clear());
+        rejects("node 0 is a member", |it| _ = it.members.insert(NodeId(0), Member::default()));
     }
 }

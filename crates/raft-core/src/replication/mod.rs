@@ -228,7 +228,7 @@ impl Raft {
         let transfer = TransferId { incarnation: self.config.incarnation, counter: self.counter };
         let index = self.snapshots.newest;
         invariant!(index >= self.log.summary().base().index, "what was purged is in a snapshot");
-        let term = self.ballot.term;
+        let term = self.hard_state.term;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
         peer.mode = SendMode::Snapshot { id: transfer, index, delivered_at: None };
@@ -794,7 +794,7 @@ mod tests {
     use crate::entry::EntryKind;
     use crate::log::{LogSummary, Saved, SnapshotMeta};
     use crate::membership::Membership;
-    use crate::types::{Ballot, Incarnation, Term};
+    use crate::types::{HardState, Incarnation, Term};
 
     fn entry((index, term): (u64, u64)) -> Entry {
         let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
@@ -809,9 +809,9 @@ mod tests {
         for entry in [(3, 2), (4, 2), (5, 3)].map(entry) {
             log.append(&entry).expect("they are consecutive");
         }
-        let ballot = Ballot { term: Term(3), vote: None };
+        let hard_state = HardState { term: Term(3), vote: None };
         let (applied, committed, snapshot) = (Index(2), Index(2), Index(2));
-        let saved = Saved { ballot, log, applied, committed, snapshot };
+        let saved = Saved { hard_state, log, applied, committed, snapshot };
         Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("it fits")
     }
 

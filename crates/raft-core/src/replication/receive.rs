@@ -83,7 +83,7 @@ impl Raft {
 
     /// Whether the memory is full of committed entries that the state machine has not applied. The
     /// leader does not know: acknowledgements only say what is on the disk, so it sends more and
-    /// more. Uncommitted entries are no reason to refuse an append, since the new entries may be
+    /// more. Uncommitted entries are no reason to reject an append, since the new entries may be
     /// needed to commit them.
     fn state_is_behind(&self) -> bool {
         let limits = &self.config.limits;
@@ -116,12 +116,12 @@ impl Raft {
         let mut before = prev;
         for entry in entries {
             let follows = entry.index.prev() == before.index && entry.index > before.index;
-            if !follows || entry.term < before.term || entry.term > self.ballot.term {
+            if !follows || entry.term < before.term || entry.term > self.hard_state.term {
                 return Err(BadAppend::Malformed);
             }
             before = entry.position();
         }
-        if prev.term > self.ballot.term { Err(BadAppend::Malformed) } else { Ok(()) }
+        if prev.term > self.hard_state.term { Err(BadAppend::Malformed) } else { Ok(()) }
     }
 
     /// Appends the entries that the log does not have. Only a conflict replaces entries. A delayed
@@ -153,7 +153,7 @@ impl Raft {
     }
 }
 
-/// Why an append is refused.
+/// Why an append is rejected.
 enum BadAppend {
     Malformed,
     UnknownEntry(Position),

@@ -333,7 +333,7 @@ impl Cluster {
 fn view(node: &Node) -> View<'_> {
     let core = node.status().map(|status| CoreStatus {
         role: status.role,
-        term: status.ballot.term,
+        term: status.hard_state.term,
         commit: status.commit,
         membership: status.membership,
     });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raft_core::{
-    Ballot, Config, Effect, Effects, Entry, EntryKind, Event, Incarnation, Index, LogSummary,
+    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
     Membership, NodeId, Position, Raft, RoleName, Saved, SnapshotMeta, Status, StopReason, Term,
     Time, TransferId, Write, WriteOp, WriteSeq,
 };
@@ -122,7 +122,7 @@ impl Node {
         }
         let applied = self.state.index();
         let saved = Saved {
-            ballot: self.disk.ballot,
+            hard_state: self.disk.hard_state,
             log: self.disk.summary(),
             applied,
             committed: applied,
@@ -221,11 +221,11 @@ impl Node {
     }
 }
 
-/// The log and the ballot after a sequence of writes. Each node has two: one for the writes that
+/// The log and the hard state after a sequence of writes. Each node has two: one for the writes that
 /// its core issued, and one for those on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogView {
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// The log begins after this.
     pub base: SnapshotMeta,
     /// Consecutive entries after the base.
@@ -241,7 +241,7 @@ impl LogView {
     /// Performs one write.
     pub fn write(&mut self, op: &WriteOp) {
         match op {
-            WriteOp::Ballot(ballot) => self.ballot = *ballot,
+            WriteOp::HardState(hard_state) => self.hard_state = *hard_state,
             WriteOp::Append(entries) => {
                 let keep = entries[0].index.distance_from(self.base.position.index) - 1;
                 self.entries.truncate(keep as usize);

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use goldenscript::{Argument, ArgumentConsumer};
-use raft_core::{Ballot, Entry, EntryKind, Incarnation, NodeId, Position, RequestId, Term};
+use raft_core::{Entry, EntryKind, HardState, Incarnation, NodeId, Position, RequestId, Term};
 
 /// A parsed value, or why the command is invalid.
 pub type Parsed<T> = Result<T, String>;
@@ -100,8 +100,8 @@ fn entry(argument: &Argument) -> Parsed<Entry> {
     Ok(Entry { term, index, kind, format, payload, request: None })
 }
 
-/// The ballot from `term=2 vote=1`. The vote is optional.
-pub fn ballot(args: &mut Args) -> Parsed<Ballot> {
+/// The hard state from `term=2 vote=1`. The vote is optional.
+pub fn hard_state(args: &mut Args) -> Parsed<HardState> {
     let term = Term(args.required("term")?);
-    Ok(Ballot { term, vote: args.optional("vote")?.map(NodeId) })
+    Ok(HardState { term, vote: args.optional("vote")?.map(NodeId) })
 }

@@ -13,7 +13,7 @@
 //!
 //! timeout 1            advance the time to the next timer of a node, and fire it
 //! wake 1               give a node a wake-up now
-//! elect 1              wait until no node refuses votes, then let node 1 win an election
+//! elect 1              wait until no node rejects votes, then let node 1 win an election
 //! advance 500          advance the time by milliseconds, without any event
 //! elapse 3000          advance the time by milliseconds; timers fire and messages are delivered
 //!
@@ -62,7 +62,7 @@ use raft_core::{
     SnapshotMeta, Step, Time, WriteSeq,
 };
 
-use args::{Args, Parsed, ballot, number};
+use args::{Args, Parsed, hard_state, number};
 
 use crate::cluster::{Auto, Cluster, Link, Outcome, State};
 
@@ -139,11 +139,11 @@ impl Runner {
 
     fn set_disk(&mut self, args: &mut Args) -> Outcome {
         let id = args.node()?;
-        let ballot = ballot(args)?;
+        let hard_state = hard_state(args)?;
         let applied: u64 = args.optional("applied")?.unwrap_or(0);
         let entries = args.entries()?;
         let node = self.cluster.node(id)?;
-        node.disk.ballot = ballot;
+        node.disk.hard_state = hard_state;
         node.state = State { applied: entries[..applied as usize].to_vec() };
         node.disk.entries = entries;
         Ok(())
@@ -412,8 +412,8 @@ fn change(args: &mut Args) -> Parsed<Change> {
             _ => return Err(format!("{argument} is no step of a change")),
         };
         if what == "set-storage" {
-            let (id, folder) = value.split_once('/').ok_or("set-storage=NODE/FOLDER")?;
-            let (id, storage_id) = (NodeId(number(id)?), number(folder)?);
+            let (id, directory) = value.split_once('/').ok_or("set-storage=NODE/DIRECTORY")?;
+            let (id, storage_id) = (NodeId(number(id)?), number(directory)?);
             steps.push(Step::SetStorage { id, storage_id });
             continue;
         }

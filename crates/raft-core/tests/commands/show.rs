@@ -17,7 +17,7 @@ pub fn status(cluster: &mut Cluster, id: NodeId) -> Outcome {
 }
 
 fn status_lines(status: &Status, node: &Node) -> Vec<String> {
-    let Status { id, role, ballot, commit, applied, durable, last, .. } = status;
+    let Status { id, role, hard_state, commit, applied, durable, last, .. } = status;
     let leader = status.leader.map_or(String::new(), |leader| format!(" leader {leader}"));
     let base = match status.base.index.0 {
         0 => String::new(),
@@ -25,7 +25,7 @@ fn status_lines(status: &Status, node: &Node) -> Vec<String> {
     };
     let stopped = if node.stopped.is_some() { " stopped" } else { "" };
     let mut lines = vec![format!(
-        "{id} {role} {ballot}{leader} commit {commit} applied {applied} durable {durable}{base} \
+        "{id} {role} {hard_state}{leader} commit {commit} applied {applied} durable {durable}{base} \
          last {last} {}{stopped}",
         status.membership
     )];
@@ -48,7 +48,7 @@ pub fn log(cluster: &mut Cluster, id: NodeId, of_disk: bool) -> Outcome {
     let entries: Vec<String> = log.entries.iter().map(Entry::to_string).collect();
     let line = format!(
         "{id} {name}: {}, base {}, [{}]",
-        log.ballot,
+        log.hard_state,
         log.base.position,
         entries.join(", ")
     );

@@ -60,13 +60,15 @@ struct FuzzCluster {
 
 impl FuzzCluster {
     /// One to five voters and up to two nodes that may join, with an empty membership or the
-    /// founders' bootstrap snapshot. The limits are small.
+    /// initial members' bootstrap snapshot. The limits are small.
     fn new(seed: u64) -> FuzzCluster {
         let mut rng = Rng(seed);
         let voters = 1 + rng.below(5);
         let all = voters + rng.below(3);
-        let founders = SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
-        let joiner = if rng.percent(50) { founders.clone() } else { SnapshotMeta::default() };
+        let initial_members =
+            SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
+        let joiner =
+            if rng.percent(50) { initial_members.clone() } else { SnapshotMeta::default() };
         let pre_vote = rng.percent(75);
         let limits = Limits {
             message_entries: 1 + rng.below(3),
@@ -82,7 +84,7 @@ impl FuzzCluster {
         let mut cluster = Cluster::default();
         let ids: Vec<NodeId> = (1..=all).map(NodeId).collect();
         for id in &ids {
-            let base = if id.0 <= voters { founders.clone() } else { joiner.clone() };
+            let base = if id.0 <= voters { initial_members.clone() } else { joiner.clone() };
             let mut config = Config::new(*id, Incarnation(0));
             (config.pre_vote, config.limits) = (pre_vote, limits.clone());
             let auto = Auto { disk: false, apply: false, fetch: false, snapshot: false };

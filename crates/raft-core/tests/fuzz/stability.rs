@@ -84,7 +84,7 @@ impl FuzzCluster {
     fn leader(&self) -> Option<Status> {
         let all = self.cluster.nodes.values().filter_map(|node| node.status());
         let leading = all.filter(|status| status.role == RoleName::Leader);
-        leading.max_by_key(|status| status.ballot.term)
+        leading.max_by_key(|status| status.hard_state.term)
     }
 
     /// What is missing until the cluster is stable. `None` if it is stable.

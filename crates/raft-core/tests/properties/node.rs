@@ -128,7 +128,7 @@ impl NodeHarness {
         let write = self.writes.pop_front()?;
         let log = &mut self.saved.log;
         match write.op {
-            WriteOp::Ballot(ballot) => self.saved.ballot = ballot,
+            WriteOp::HardState(hard_state) => self.saved.hard_state = hard_state,
             WriteOp::Append(entries) => {
                 for entry in entries {
                     log.append(&entry).expect("a core writes no broken log");
@@ -284,7 +284,7 @@ impl NodeHarness {
         let membership = Membership::of_voters((1..=1 + e % 4).map(NodeId));
         Event::SnapshotReceived {
             from: NodeId(a % 5),
-            term: Term(NodeHarness::near(status.ballot.term.0, b)),
+            term: Term(NodeHarness::near(status.hard_state.term.0, b)),
             id: TransferId { incarnation: Incarnation(1), counter: a },
             meta: SnapshotMeta { position: self.position(c.saturating_add(24), d), membership },
         }
@@ -321,7 +321,7 @@ impl NodeHarness {
             }
             7 => Body::PreVote { next: Term(b), last: self.position(c, d) },
             8 => {
-                let next = Term(status.ballot.term.0.saturating_add(1 + (b / 40).min(9)));
+                let next = Term(status.hard_state.term.0.saturating_add(1 + (b / 40).min(9)));
                 Body::PreVoteReply { next, granted: c % 3 != 0 }
             }
             9 => Body::Vote { last: self.position(b, c), transfer: d % 2 == 0 },
@@ -342,9 +342,9 @@ impl NodeHarness {
             }
         };
         let term = if g % 16 == 0 {
-            NodeHarness::near(status.ballot.term.0, f)
+            NodeHarness::near(status.hard_state.term.0, f)
         } else {
-            status.ballot.term.0
+            status.hard_state.term.0
         };
         let from = NodeId(e % 6);
         let to = NodeId(if d == 63 { 2 } else { 1 });
@@ -437,7 +437,7 @@ proptest! {
 /// heartbeat. If the snapshot were installed, the log would lack verified entries. The numbers are
 /// the dice of a wake-up and of these three events.
 #[test]
-fn a_leader_that_contradicts_itself_by_a_snapshot_is_refused() {
+fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
     let harness = run(
         1,
         false,
@@ -456,7 +456,7 @@ fn a_leader_that_contradicts_itself_by_a_snapshot_is_refused() {
 fn the_random_events_cover_everything() {
     let mut missing = vec![
         "Persist(Write",
-        "op: Ballot",
+        "op: Hard state",
         "op: Append",
         "op: Purge",
         "op: Install",
@@ -467,7 +467,7 @@ fn the_random_events_cover_everything() {
         "DiscardSnapshot",
         "Accepted(",
         "ReadAt(",
-        "Refused",
+        "Rejected",
         "MembershipChanged",
         "Probe(",
         "Stop(Removed",

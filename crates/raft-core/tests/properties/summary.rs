@@ -194,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn an_entry_that_does_not_continue_the_log_is_refused(
+    fn an_entry_that_does_not_continue_the_log_is_rejected(
         actions in vec(action(), 1..10), index in 0_u64..40, term in 0_u64..30, kind in 0_u8..6,
     ) {
         let mut model = Model::new();
@@ -212,6 +212,6 @@ proptest! {
         let is_known = kind == EntryKind::NOOP || kind == EntryKind::COMMAND;
         let is_accepted = summary.append(&entry).is_ok();
         prop_assert_eq!(is_accepted, follows && grows && is_known);
-        prop_assert!(is_accepted || summary == before, "a refused entry changes nothing");
+        prop_assert!(is_accepted || summary == before, "a rejected entry changes nothing");
     }
 }

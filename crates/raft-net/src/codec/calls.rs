@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::balsa::raft::v1 as wire;
 use raft_core::{Incarnation, Index, NodeId};
-use wire::change_members_reply::{Done, Outcome, Refusal};
+use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
 
 use super::{DecodeError, node, required};
@@ -13,7 +13,7 @@ use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Hello, Identity, Welcome, check_version};
 use crate::leases::{LeaseReply, LeaseRequest};
 use crate::members::{
-    ChangeFailure, ChangeOutcome, ChangeRefusal, Changed, MemberChange, MemberStatus,
+    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, MemberChange, MemberStatus,
 };
 
 pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
@@ -34,7 +34,7 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     }
 }
 
-/// Another protocol version may have other lanes. If the handshake will refuse that version, an
+/// Another protocol version may have other lanes. If the handshake will reject that version, an
 /// unknown lane is no error here.
 pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, DecodeError> {
     let hello = required(hello, "the hello message")?;
@@ -86,8 +86,8 @@ pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, Deco
     })
 }
 
-pub(crate) fn refusal_to_wire(error: &HandshakeError) -> wire::Refusal {
-    use wire::refusal::Reason;
+pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
+    use wire::rejection::Reason;
     let (reason, expected, found) = match *error {
         HandshakeError::ProtocolVersion { expected, found } => {
             (Reason::ProtocolVersion, u64::from(expected), u64::from(found))
@@ -97,20 +97,22 @@ pub(crate) fn refusal_to_wire(error: &HandshakeError) -> wire::Refusal {
         HandshakeError::Storage { expected, found } => (Reason::Storage, expected, found),
         HandshakeError::Removed { member } => (Reason::Removed, 0, member),
     };
-    wire::Refusal { reason: reason.into(), expected, found }
+    wire::Rejection { reason: reason.into(), expected, found }
 }
 
-/// The refusal from the view of the refused node: `expected` and `found` are exchanged where both
+/// The rejection from the view of the rejected node: `expected` and `found` are exchanged where both
 /// sides are compared.
-pub(crate) fn refusal_from_wire(refusal: &wire::Refusal) -> Result<HandshakeError, DecodeError> {
-    use wire::refusal::Reason;
-    let (expected, found) = (refusal.expected, refusal.found);
+pub(crate) fn rejection_from_wire(
+    rejection: &wire::Rejection,
+) -> Result<HandshakeError, DecodeError> {
+    use wire::rejection::Reason;
+    let (expected, found) = (rejection.expected, rejection.found);
     let version = |value: u64| {
         u32::try_from(value)
             .map_err(|_| DecodeError::OutOfRange { what: "a protocol version", value })
     };
-    Ok(match refusal.reason() {
-        Reason::Unspecified => return Err(DecodeError::Missing("the reason of a refusal")),
+    Ok(match rejection.reason() {
+        Reason::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
         Reason::ProtocolVersion => {
             HandshakeError::ProtocolVersion { expected: version(found)?, found: version(expected)? }
         }
@@ -179,7 +181,7 @@ pub(crate) fn outcome_to_wire(outcome: ChangeOutcome) -> wire::ChangeMembersRepl
         Ok(Changed { member, members }) => {
             Outcome::Done(Done { member: member.0, members: members_to_wire(members) })
         }
-        Err(failure) => Outcome::Refused(failure_to_wire(failure).into()),
+        Err(failure) => Outcome::Rejected(failure_to_wire(failure).into()),
     };
     wire::ChangeMembersReply { outcome: Some(outcome) }
 }
@@ -191,9 +193,9 @@ pub(crate) fn outcome_from_wire(
         Outcome::Done(Done { member, members }) => {
             Ok(Ok(Changed { member: node(member)?, members: members_from_wire(members)? }))
         }
-        Outcome::Refused(refusal) => {
-            let refusal = Refusal::try_from(refusal).unwrap_or_default();
-            failure_from_wire(refusal).map(Err)
+        Outcome::Rejected(rejection) => {
+            let rejection = Rejection::try_from(rejection).unwrap_or_default();
+            failure_from_wire(rejection).map(Err)
         }
     }
 }
@@ -236,40 +238,40 @@ pub(crate) fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseR
     }
 }
 
-fn failure_to_wire(failure: ChangeFailure) -> Refusal {
+fn failure_to_wire(failure: ChangeFailure) -> Rejection {
     match failure {
-        ChangeFailure::NotMade => Refusal::NotMade,
-        ChangeFailure::Unknown => Refusal::UnknownOutcome,
-        ChangeFailure::Refused(refusal) => match refusal {
-            ChangeRefusal::BadUrls => Refusal::BadUrls,
-            ChangeRefusal::PeerUrlExists => Refusal::PeerUrlExists,
-            ChangeRefusal::MemberExists => Refusal::MemberExists,
-            ChangeRefusal::MemberNotFound => Refusal::MemberNotFound,
-            ChangeRefusal::NotLearner => Refusal::NotLearner,
-            ChangeRefusal::LearnerNotReady => Refusal::LearnerNotReady,
-            ChangeRefusal::TooManyLearners => Refusal::TooManyLearners,
-            ChangeRefusal::NotEnoughStarted => Refusal::NotEnoughStarted,
-            ChangeRefusal::LastVoter => Refusal::LastVoter,
-            ChangeRefusal::Unhealthy => Refusal::Unhealthy,
+        ChangeFailure::NotMade => Rejection::NotMade,
+        ChangeFailure::Unknown => Rejection::UnknownOutcome,
+        ChangeFailure::Rejected(rejection) => match rejection {
+            ChangeRejection::BadUrls => Rejection::BadUrls,
+            ChangeRejection::PeerUrlExists => Rejection::PeerUrlExists,
+            ChangeRejection::MemberExists => Rejection::MemberExists,
+            ChangeRejection::MemberNotFound => Rejection::MemberNotFound,
+            ChangeRejection::NotLearner => Rejection::NotLearner,
+            ChangeRejection::LearnerNotReady => Rejection::LearnerNotReady,
+            ChangeRejection::TooManyLearners => Rejection::TooManyLearners,
+            ChangeRejection::NotEnoughStarted => Rejection::NotEnoughStarted,
+            ChangeRejection::LastVoter => Rejection::LastVoter,
+            ChangeRejection::Unhealthy => Rejection::Unhealthy,
         },
     }
 }
 
-fn failure_from_wire(refusal: Refusal) -> Result<ChangeFailure, DecodeError> {
-    Ok(match refusal {
-        Refusal::Unspecified => return Err(DecodeError::Missing("the reason of a refusal")),
-        Refusal::NotMade => ChangeFailure::NotMade,
-        Refusal::UnknownOutcome => ChangeFailure::Unknown,
-        Refusal::BadUrls => ChangeRefusal::BadUrls.into(),
-        Refusal::PeerUrlExists => ChangeRefusal::PeerUrlExists.into(),
-        Refusal::MemberExists => ChangeRefusal::MemberExists.into(),
-        Refusal::MemberNotFound => ChangeRefusal::MemberNotFound.into(),
-        Refusal::NotLearner => ChangeRefusal::NotLearner.into(),
-        Refusal::LearnerNotReady => ChangeRefusal::LearnerNotReady.into(),
-        Refusal::TooManyLearners => ChangeRefusal::TooManyLearners.into(),
-        Refusal::NotEnoughStarted => ChangeRefusal::NotEnoughStarted.into(),
-        Refusal::LastVoter => ChangeRefusal::LastVoter.into(),
-        Refusal::Unhealthy => ChangeRefusal::Unhealthy.into(),
+fn failure_from_wire(rejection: Rejection) -> Result<ChangeFailure, DecodeError> {
+    Ok(match rejection {
+        Rejection::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
+        Rejection::NotMade => ChangeFailure::NotMade,
+        Rejection::UnknownOutcome => ChangeFailure::Unknown,
+        Rejection::BadUrls => ChangeRejection::BadUrls.into(),
+        Rejection::PeerUrlExists => ChangeRejection::PeerUrlExists.into(),
+        Rejection::MemberExists => ChangeRejection::MemberExists.into(),
+        Rejection::MemberNotFound => ChangeRejection::MemberNotFound.into(),
+        Rejection::NotLearner => ChangeRejection::NotLearner.into(),
+        Rejection::LearnerNotReady => ChangeRejection::LearnerNotReady.into(),
+        Rejection::TooManyLearners => ChangeRejection::TooManyLearners.into(),
+        Rejection::NotEnoughStarted => ChangeRejection::NotEnoughStarted.into(),
+        Rejection::LastVoter => ChangeRejection::LastVoter.into(),
+        Rejection::Unhealthy => ChangeRejection::Unhealthy.into(),
     })
 }
 
@@ -300,16 +302,16 @@ mod tests {
             Ok(Changed { member: NodeId(7), members: vec![member] }),
             Err(ChangeFailure::NotMade),
             Err(ChangeFailure::Unknown),
-            Err(ChangeRefusal::BadUrls.into()),
-            Err(ChangeRefusal::PeerUrlExists.into()),
-            Err(ChangeRefusal::MemberExists.into()),
-            Err(ChangeRefusal::MemberNotFound.into()),
-            Err(ChangeRefusal::NotLearner.into()),
-            Err(ChangeRefusal::LearnerNotReady.into()),
-            Err(ChangeRefusal::TooManyLearners.into()),
-            Err(ChangeRefusal::NotEnoughStarted.into()),
-            Err(ChangeRefusal::LastVoter.into()),
-            Err(ChangeRefusal::Unhealthy.into()),
+            Err(ChangeRejection::BadUrls.into()),
+            Err(ChangeRejection::PeerUrlExists.into()),
+            Err(ChangeRejection::MemberExists.into()),
+            Err(ChangeRejection::MemberNotFound.into()),
+            Err(ChangeRejection::NotLearner.into()),
+            Err(ChangeRejection::LearnerNotReady.into()),
+            Err(ChangeRejection::TooManyLearners.into()),
+            Err(ChangeRejection::NotEnoughStarted.into()),
+            Err(ChangeRejection::LastVoter.into()),
+            Err(ChangeRejection::Unhealthy.into()),
         ];
         for outcome in outcomes {
             assert_eq!(outcome_from_wire(outcome_to_wire(outcome.clone())), Ok(outcome));
@@ -343,10 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn invalid_messages_are_refused() {
+    fn invalid_messages_are_rejected() {
         assert!(change_from_wire(None).is_err());
         assert!(outcome_from_wire(wire::ChangeMembersReply { outcome: None }).is_err());
-        let unknown = wire::ChangeMembersReply { outcome: Some(Outcome::Refused(99)) };
+        let unknown = wire::ChangeMembersReply { outcome: Some(Outcome::Rejected(99)) };
         assert!(outcome_from_wire(unknown).is_err());
         let without_id = vec![wire::Member::default()];
         assert!(members_from_wire(without_id).is_err(), "0 is no node id");

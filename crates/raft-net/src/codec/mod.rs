@@ -19,7 +19,7 @@ use raft_core::{
 use raft_storage::Chunk;
 
 use crate::frame::{
-    ForwardOutcome, ForwardRefusal, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
     SnapshotProgress, TraceContext, TracedWrite,
 };
 
@@ -27,7 +27,7 @@ use crate::frame::{
 pub(crate) use calls::{
     change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, lease_from_wire,
     lease_reply_from_wire, lease_reply_to_wire, lease_to_wire, members_from_wire, members_to_wire,
-    outcome_from_wire, outcome_to_wire, refusal_from_wire, refusal_to_wire, welcome_from_wire,
+    outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire, welcome_from_wire,
     welcome_to_wire,
 };
 pub use proto::append::MAX_ENTRIES;
@@ -292,19 +292,19 @@ fn request_id_to_wire(id: RequestId) -> wire::RequestId {
 }
 
 fn forward_outcome_to_wire(outcome: ForwardOutcome) -> wire::forward_reply::Outcome {
-    use wire::forward_reply::{Outcome, Refusal, Refused};
+    use wire::forward_reply::{Outcome, Rejected, Rejection};
     let (reason, leader) = match outcome {
         ForwardOutcome::Accepted(at) => return Outcome::Accepted(position_to_wire(at)),
-        ForwardOutcome::Refused { reason, leader } => (reason, leader),
+        ForwardOutcome::Rejected { reason, leader } => (reason, leader),
     };
     let reason = match reason {
-        ForwardRefusal::NotLeader => Refusal::NotLeader,
-        ForwardRefusal::LeadershipLost => Refusal::LeadershipLost,
-        ForwardRefusal::Transferring => Refusal::Transferring,
-        ForwardRefusal::Overloaded => Refusal::Overloaded,
+        ForwardRejection::NotLeader => Rejection::NotLeader,
+        ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
+        ForwardRejection::Transferring => Rejection::Transferring,
+        ForwardRejection::Overloaded => Rejection::Overloaded,
     };
     let leader = leader.unwrap_or(NodeId(0)).0;
-    Outcome::Refused(Refused { reason: reason.into(), leader })
+    Outcome::Rejected(Rejected { reason: reason.into(), leader })
 }
 
 fn snapshot_header_to_wire(header: &SnapshotHeader) -> wire::SnapshotHeader {
@@ -482,22 +482,22 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, DecodeError> {
 fn forward_outcome_from_wire(
     outcome: Option<wire::forward_reply::Outcome>,
 ) -> Result<ForwardOutcome, DecodeError> {
-    use wire::forward_reply::{Outcome, Refusal};
-    let refused = match required(outcome, "the outcome of a forwarded write")? {
+    use wire::forward_reply::{Outcome, Rejection};
+    let rejected = match required(outcome, "the outcome of a forwarded write")? {
         Outcome::Accepted(at) => {
             return Ok(ForwardOutcome::Accepted(position_from_wire(Some(at))?));
         }
-        Outcome::Refused(refused) => refused,
+        Outcome::Rejected(rejected) => rejected,
     };
-    let reason = match refused.reason() {
-        Refusal::Unspecified => return Err(DecodeError::Missing("the reason of a refusal")),
-        Refusal::NotLeader => ForwardRefusal::NotLeader,
-        Refusal::LeadershipLost => ForwardRefusal::LeadershipLost,
-        Refusal::Transferring => ForwardRefusal::Transferring,
-        Refusal::Overloaded => ForwardRefusal::Overloaded,
+    let reason = match rejected.reason() {
+        Rejection::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
+        Rejection::NotLeader => ForwardRejection::NotLeader,
+        Rejection::LeadershipLost => ForwardRejection::LeadershipLost,
+        Rejection::Transferring => ForwardRejection::Transferring,
+        Rejection::Overloaded => ForwardRejection::Overloaded,
     };
-    let leader = Some(NodeId(refused.leader)).filter(|leader| *leader != NodeId(0));
-    Ok(ForwardOutcome::Refused { reason, leader })
+    let leader = Some(NodeId(rejected.leader)).filter(|leader| *leader != NodeId(0));
+    Ok(ForwardOutcome::Rejected { reason, leader })
 }
 
 fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHeader, DecodeError> {
@@ -551,7 +551,7 @@ fn membership(at: Position, format: u8, bytes: &[u8]) -> Result<Membership, Deco
     Membership::decode(format, bytes).map_err(|why| DecodeError::BadMembership { at, why })
 }
 
-/// A file of a snapshot becomes a file in a folder, so its name must not be a path.
+/// A file of a snapshot becomes a file in a directory, so its name must not be a path.
 fn file_name(name: String) -> Result<String, DecodeError> {
     let plain = !name.is_empty()
         && name.len() <= MAX_FILE_NAME_BYTES

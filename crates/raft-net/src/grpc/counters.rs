@@ -34,10 +34,10 @@ pub struct PeerCounts {
     pub lanes_broken: u64,
     /// Attempts to connect that failed.
     pub dials_failed: u64,
-    /// Handshakes that one of the two sides refused.
-    pub handshakes_refused: u64,
+    /// Handshakes that one of the two sides rejected.
+    pub handshakes_rejected: u64,
     /// Streams closed because something invalid came in.
-    pub streams_refused: u64,
+    pub streams_rejected: u64,
     /// Damaged messages. Each one ends its stream.
     pub messages_damaged: u64,
     /// Processes of the peer that ended.
@@ -109,8 +109,8 @@ pub struct PeerCounters {
     pub lanes_opened: Counter,
     pub lanes_broken: Counter,
     pub dials_failed: Counter,
-    pub handshakes_refused: Counter,
-    pub streams_refused: Counter,
+    pub handshakes_rejected: Counter,
+    pub streams_rejected: Counter,
     pub messages_damaged: Counter,
     pub processes_gone: Counter,
     pub streams_open: Counter,
@@ -128,8 +128,8 @@ impl PeerCounters {
             lanes_opened: self.lanes_opened.read(),
             lanes_broken: self.lanes_broken.read(),
             dials_failed: self.dials_failed.read(),
-            handshakes_refused: self.handshakes_refused.read(),
-            streams_refused: self.streams_refused.read(),
+            handshakes_rejected: self.handshakes_rejected.read(),
+            streams_rejected: self.streams_rejected.read(),
             messages_damaged: self.messages_damaged.read(),
             processes_gone: self.processes_gone.read(),
             streams_open: self.streams_open.read(),

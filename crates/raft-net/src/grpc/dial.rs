@@ -36,7 +36,7 @@ use crate::tls::ClientStream;
 /// Why a peer could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
-    /// The peer's system refused the connection, so no process listens there.
+    /// The peer's system rejected the connection, so no process listens there.
     #[error("connection refused")]
     ConnectionRefused,
     /// There was no connection, or it broke.
@@ -48,10 +48,10 @@ pub enum DialError {
     /// The answer is invalid.
     #[error("the answer is invalid: {0}")]
     InvalidAnswer(#[from] DecodeError),
-    /// The handshake was refused.
+    /// The handshake was rejected.
     #[error("{error}")]
-    Refused {
-        /// Whether the peer refused this node.
+    Rejected {
+        /// Whether the peer rejected this node.
         by_peer: bool,
         /// Why.
         error: HandshakeError,
@@ -79,7 +79,7 @@ pub struct Call<'a> {
     pub options: &'a Options,
     /// The peer.
     pub peer: NodeId,
-    /// The id of its data folder, as recorded in the membership.
+    /// The id of its data directory, as recorded in the membership.
     pub recorded_storage_id: Option<u64>,
     /// This node's addresses, for the handshake.
     pub addresses: Vec<String>,
@@ -92,7 +92,7 @@ impl Call<'_> {
     /// # Errors
     ///
     /// The error of the last address. [`DialError::ConnectionRefused`] only if all addresses
-    /// refused the connection.
+    /// rejected the connection.
     pub async fn open_lane(
         &self,
         addresses: &[PeerAddress],
@@ -136,15 +136,15 @@ impl Call<'_> {
         };
         let (first, replies) = self.with_time_limit(handshake).await?;
         match first {
-            wire::lane_reply::Message::Refusal(refusal) => {
-                let error = codec::refusal_from_wire(&refusal)?;
-                Err(DialError::Refused { by_peer: true, error })
+            wire::lane_reply::Message::Rejection(rejection) => {
+                let error = codec::rejection_from_wire(&rejection)?;
+                Err(DialError::Rejected { by_peer: true, error })
             }
             wire::lane_reply::Message::Welcome(welcome) => {
                 let welcome = codec::welcome_from_wire(&welcome)?;
                 match self.identity.check_welcome(&welcome, self.peer, self.recorded_storage_id) {
                     Ok(()) => Ok(Session { welcome, replies, start, client }),
-                    Err(error) => Err(DialError::Refused { by_peer: false, error }),
+                    Err(error) => Err(DialError::Rejected { by_peer: false, error }),
                 }
             }
         }
@@ -198,7 +198,7 @@ impl Call<'_> {
         let reply = self.with_time_limit(reply).await?;
         if reply.sender != self.peer.0 {
             let error = HandshakeError::Receiver { expected: self.peer.0, found: reply.sender };
-            return Err(DialError::Refused { by_peer: false, error });
+            return Err(DialError::Rejected { by_peer: false, error });
         }
         Ok(reply)
     }
@@ -330,11 +330,11 @@ fn why_unreachable(error: &(dyn Error + 'static)) -> DialError {
     }
 }
 
-/// The error to return after two failed addresses. `Refused` has priority, and `ConnectionRefused`
+/// The error to return after two failed addresses. `Rejected` has priority, and `ConnectionRefused`
 /// must hold for all addresses.
 fn more_important(earlier: Option<DialError>, error: DialError) -> DialError {
     match (earlier, error) {
-        (Some(earlier @ DialError::Refused { .. }), _) => earlier,
+        (Some(earlier @ DialError::Rejected { .. }), _) => earlier,
         (Some(earlier), DialError::ConnectionRefused) => earlier,
         (_, error) => error,
     }
@@ -345,7 +345,7 @@ pub(super) fn no_address() -> DialError {
 }
 
 pub(super) fn from_status(status: Status) -> DialError {
-    // If the connection failed, the source says why; for example, a certificate was refused.
+    // If the connection failed, the source says why; for example, a certificate was rejected.
     let cause = status.source().map(|source| format!(" ({})", why_unreachable(source)));
     let cause = cause.unwrap_or_default();
     DialError::Unreachable(format!("{:?}: {}{cause}", status.code(), status.message()))

@@ -155,14 +155,14 @@ mod tests {
             for bit in 8 * first..8 * end {
                 let mut damaged = stream.clone();
                 damaged[bit / 8] ^= 1 << (bit % 8);
-                let refused = HeaderCheck::default().check(&damaged[..end]);
-                assert!(refused.is_err(), "bit {bit}");
+                let rejected = HeaderCheck::default().check(&damaged[..end]);
+                assert!(rejected.is_err(), "bit {bit}");
             }
         }
     }
 
     #[test]
-    fn a_message_without_room_for_its_checksum_is_refused() {
+    fn a_message_without_room_for_its_checksum_is_rejected() {
         let head = sealed::head(3);
         let bytes = [&head[..], &sealed::head_checksum(head).to_le_bytes()].concat();
         assert_eq!(HeaderCheck::default().check(&bytes), Err(ChecksumError::TooShort { bytes: 3 }));

@@ -104,9 +104,9 @@ impl LaneTask {
                             self.addresses.borrow().iter().map(PeerAddress::url).collect();
                         tracing::warn!(peer = self.label, ?urls, %error, "peer cannot be reached");
                     }
-                    if let DialError::Refused { by_peer, error } = error {
+                    if let DialError::Rejected { by_peer, error } = error {
                         pauses.slow_down();
-                        self.shared.report_refusal(self.peer, by_peer, error);
+                        self.shared.report_rejection(self.peer, by_peer, error);
                     }
                 }
             }
@@ -202,7 +202,7 @@ impl LaneTask {
                 }
             },
             () = stream.wait_until_cut() => {
-                "the peer's process has ended or was refused".to_owned()
+                "the peer's process has ended or was rejected".to_owned()
             }
             () = outdated => {
                 // This ends the stream of frames. The peer ends its replies when it has read them
@@ -282,7 +282,7 @@ impl Outage {
     fn should_log(&mut self, error: &DialError, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         let log_after = match error {
-            DialError::Refused { error, .. } if error.is_wrong_address() => {
+            DialError::Rejected { error, .. } if error.is_wrong_address() => {
                 Outage::LOG_OTHER_MEMBER_AFTER
             }
             _ => Outage::LOG_AFTER,
@@ -506,7 +506,7 @@ mod tests {
         let mut outage = Outage::default();
         let began = Instant::now();
         let error = HandshakeError::Receiver { expected: 2, found: 3 };
-        let other = DialError::Refused { by_peer: true, error };
+        let other = DialError::Rejected { by_peer: true, error };
         let mut logs = |seconds| outage.should_log(&other, began + Duration::from_secs(seconds));
         assert!(!logs(0) && !logs(29));
         assert!(logs(30));

@@ -27,7 +27,7 @@ pub struct Link {
     /// The peer's name in log messages.
     label: String,
     addresses: watch::Sender<Vec<PeerAddress>>,
-    /// The id of the peer's data folder, as recorded in the membership.
+    /// The id of the peer's data directory, as recorded in the membership.
     recorded_storage_id: Mutex<Option<u64>>,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneHandle; 3],
@@ -199,12 +199,12 @@ impl Link {
         }
     }
 
-    /// The id of the peer's data folder, as recorded in the membership.
+    /// The id of the peer's data directory, as recorded in the membership.
     pub fn recorded_storage_id(&self) -> Option<u64> {
         *self.recorded_storage_id.lock().expect("no thread panics with this lock")
     }
 
-    /// Sets the recorded id of the peer's data folder.
+    /// Sets the recorded id of the peer's data directory.
     pub fn record_storage_id(&self, storage_id: Option<u64>) {
         *self.recorded_storage_id.lock().expect("no thread panics with this lock") = storage_id;
     }

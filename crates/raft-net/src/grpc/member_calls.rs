@@ -1,4 +1,4 @@
-//! Single requests to a member: about a data folder that this node may have lost, about the
+//! Single requests to a member: about a data directory that this node may have lost, about the
 //! members, to change them, to renew leases, for a hash of its data, and about its status.
 
 use std::time::Duration;
@@ -24,34 +24,34 @@ use crate::transport::Peer;
 /// The caller waits this much longer for the outcome of a change than the leader.
 const EXTRA_WAIT: Duration = Duration::from_millis(500);
 
-/// What a peer knows about the data folder that this node had before its present, empty one.
+/// What a peer knows about the data directory that this node had before its present, empty one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LostDataFolder {
+pub struct LostDataDirectory {
     /// The incarnation of the peer.
     pub incarnation: Incarnation,
-    /// The id of the folder that is lost; `None` if this node has never started.
+    /// The id of the directory that is lost; `None` if this node has never started.
     pub storage_id: Option<u64>,
     /// This node was removed from the cluster.
     pub is_removed: bool,
 }
 
-/// Asks a peer whether this node had a data folder before. A node whose folder is empty asks this
-/// before it starts. If it had another folder, the votes and entries in that are lost, and the node
+/// Asks a peer whether this node had a data directory before. A node whose directory is empty asks this
+/// before it starts. If it had another directory, the votes and entries in that are lost, and the node
 /// must not start (docs/rules.md, rule 13).
 ///
 /// # Errors
 ///
 /// If the peer cannot be reached, or another node answers.
-pub async fn ask_about_lost_data_folder(
+pub async fn ask_about_lost_data_directory(
     identity: &Identity,
     options: &Options,
     peer: NodeId,
     addresses: &[PeerAddress],
-) -> Result<LostDataFolder, DialError> {
+) -> Result<LostDataDirectory, DialError> {
     let options = &options.clone().bounded();
     let call = Call { identity, options, peer, recorded_storage_id: None, addresses: Vec::new() };
     let reply = call.ask_about_member(addresses, identity.node).await?;
-    Ok(LostDataFolder {
+    Ok(LostDataDirectory {
         incarnation: Incarnation(reply.incarnation),
         storage_id: reply.storage_id,
         is_removed: reply.removed,
@@ -64,7 +64,7 @@ pub struct ClusterMembers {
     /// The cluster.
     pub cluster: u64,
     /// The member that answered.
-    pub answered_by: NodeId,
+    pub responder: NodeId,
     /// Whether the cluster has committed anything yet.
     pub has_committed: bool,
     /// The members.
@@ -86,13 +86,13 @@ pub async fn ask_members(
         let mut client = connect(address, options).await?;
         let request = wire::MembersRequest { protocol_version: PROTOCOL_VERSION };
         let reply = client.members(request).await.map_err(from_status)?.into_inner();
-        let answered_by = codec::required(
+        let responder = codec::required(
             Some(reply.sender).filter(|id| *id != 0),
             "the id of the answering member",
         )?;
         let members = codec::members_from_wire(reply.members)?;
         let (cluster, has_committed) = (reply.cluster, reply.has_committed);
-        Ok(ClusterMembers { cluster, answered_by: NodeId(answered_by), has_committed, members })
+        Ok(ClusterMembers { cluster, responder: NodeId(responder), has_committed, members })
     };
     let limit = options.handshake_timeout;
     timeout(limit, request).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
@@ -166,7 +166,7 @@ pub async fn ask_change(
             Ok(Ok(reply)) => {
                 codec::outcome_from_wire(reply.into_inner()).unwrap_or(Err(ChangeFailure::Unknown))
             }
-            // The request was refused before the change was tried: another version, another
+            // The request was rejected before the change was tried: another version, another
             // cluster, or the node is starting.
             Ok(Err(status))
                 if matches!(
@@ -174,7 +174,7 @@ pub async fn ask_change(
                     tonic::Code::FailedPrecondition | tonic::Code::Unimplemented
                 ) =>
             {
-                tracing::warn!(%address, why = status.message(), "the leader refused the change");
+                tracing::warn!(%address, why = status.message(), "the leader rejected the change");
                 Err(ChangeFailure::NotMade)
             }
             Ok(Err(_)) | Err(_) => Err(ChangeFailure::Unknown),
@@ -212,7 +212,7 @@ pub async fn ask_hash(
         reply.map_err(from_status)?.into_inner();
     if sender != peer.id.0 {
         let error = HandshakeError::Receiver { expected: peer.id.0, found: sender };
-        return Err(DialError::Refused { by_peer: false, error });
+        return Err(DialError::Rejected { by_peer: false, error });
     }
     Ok(DataHash { hash, compact_revision })
 }

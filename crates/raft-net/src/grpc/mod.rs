@@ -61,8 +61,8 @@ use crate::transport::{Peer, Transport};
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};
 pub use member_calls::{
-    ChangeCall, ClusterMembers, LostDataFolder, ask_about_lost_data_folder, ask_change, ask_hash,
-    ask_members,
+    ChangeCall, ClusterMembers, LostDataDirectory, ask_about_lost_data_directory, ask_change,
+    ask_hash, ask_members,
 };
 pub use shared::EventSink;
 

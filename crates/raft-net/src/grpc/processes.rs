@@ -5,7 +5,7 @@
 //! only if both hold:
 //!
 //! 1. every stream from it and to it is closed, and
-//! 2. a later attempt to connect was refused by the peer's system, or reached a new process of the
+//! 2. a later attempt to connect was rejected by the peer's system, or reached a new process of the
 //!    peer. Each process has another incarnation, a random id.
 //!
 //! The second condition is not met while the network is broken, the process is paused, or the
@@ -60,7 +60,7 @@ pub struct DialStart(u64);
 pub struct Opened {
     /// Whether it is the first one of this process.
     pub first: bool,
-    /// Cancelled when the stream must be closed: the process has ended, or is refused.
+    /// Cancelled when the stream must be closed: the process has ended, or is rejected.
     pub cut: CancellationToken,
 }
 
@@ -121,7 +121,7 @@ impl PeerProcesses {
         Closed::Gone
     }
 
-    /// Handles an attempt that the peer's system refused. Returns the processes that have ended.
+    /// Handles an attempt that the peer's system rejected. Returns the processes that have ended.
     pub fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
@@ -147,7 +147,7 @@ impl PeerProcesses {
         remove_ended(processes, |process| process.open == 0 && process.has_successor)
     }
 
-    /// Closes the streams of processes with another data folder than the recorded one.
+    /// Closes the streams of processes with another data directory than the recorded one.
     pub fn require_storage_id(&self, peer: NodeId, recorded: u64) {
         let state = self.lock();
         for process in state.peers.get(&peer).into_iter().flat_map(BTreeMap::values) {
@@ -202,7 +202,7 @@ mod tests {
     const NEW: Incarnation = Incarnation(11);
 
     #[test]
-    fn a_process_has_ended_after_its_last_stream_and_a_refused_dial() {
+    fn a_process_has_ended_after_its_last_stream_and_a_rejected_dial() {
         let processes = PeerProcesses::default();
         processes.opened(PEER, OLD, 1);
         processes.opened(PEER, OLD, 1);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_dial_that_began_before_the_stream_closed_does_not_count() {
+    fn a_rejected_dial_that_began_before_the_stream_closed_does_not_count() {
         let processes = PeerProcesses::default();
         let early = processes.begin_dial();
         processes.opened(PEER, OLD, 1);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_of_another_data_folder_are_cut() {
+    fn streams_of_another_data_directory_are_cut() {
         let processes = PeerProcesses::default();
         let right = processes.opened(PEER, OLD, 1).cut;
         let wrong = processes.opened(PEER, NEW, 2).cut;

@@ -94,8 +94,8 @@ impl peer_server::Peer for PeerService {
                 wire::lane_reply::Message::Welcome(welcome)
             }
             Err(error) => {
-                self.shared.report_refusal(peer.node, false, error);
-                wire::lane_reply::Message::Refusal(codec::refusal_to_wire(&error))
+                self.shared.report_rejection(peer.node, false, error);
+                wire::lane_reply::Message::Rejection(codec::rejection_to_wire(&error))
             }
         };
         let answer = wire::LaneReply { message: Some(answer) };
@@ -257,8 +257,8 @@ impl Inbound {
                 }
             };
             if let Err(status) = received {
-                self.counters.streams_refused.increment();
-                tracing::warn!(peer, lane = %self.lane, why = status.message(), "lane refused");
+                self.counters.streams_rejected.increment();
+                tracing::warn!(peer, lane = %self.lane, why = status.message(), "lane rejected");
                 // This fails if the peer has closed the stream. Then it does not need the reason.
                 let _ = self.replies.try_send(Err(status));
                 return;

@@ -39,9 +39,9 @@ pub struct Shared {
     pub reported_addresses: ReportedAddresses,
     events: EventSink,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    /// The last reported refusal for each peer, separately for those by the peer (`true`) and those
+    /// The last reported rejection for each peer, separately for those by the peer (`true`) and those
     /// by this node (`false`).
-    refusals: Mutex<BTreeMap<(NodeId, bool), HandshakeError>>,
+    rejections: Mutex<BTreeMap<(NodeId, bool), HandshakeError>>,
 }
 
 impl Shared {
@@ -54,7 +54,7 @@ impl Shared {
             reported_addresses: ReportedAddresses::default(),
             events,
             links: Mutex::default(),
-            refusals: Mutex::default(),
+            rejections: Mutex::default(),
         }
     }
 
@@ -73,7 +73,7 @@ impl Shared {
         self.link(peer).map_or_else(|| member_label(peer, ""), |link| link.label().to_owned())
     }
 
-    /// The id of a peer's data folder, as recorded in the membership.
+    /// The id of a peer's data directory, as recorded in the membership.
     pub fn recorded_storage_id(&self, peer: NodeId) -> Option<u64> {
         self.link(peer).and_then(|link| link.recorded_storage_id())
     }
@@ -105,29 +105,29 @@ impl Shared {
         }
     }
 
-    /// Reports a refused handshake. Only once, until the reason changes or a handshake succeeds.
-    pub fn report_refusal(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
-        self.counters.of(peer).handshakes_refused.increment();
-        let mut refusals = self.refusals();
-        let known = refusals.contains_key(&(peer, by_peer));
-        if !known && refusals.len() >= MAX_PEERS {
+    /// Reports a rejected handshake. Only once, until the reason changes or a handshake succeeds.
+    pub fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
+        self.counters.of(peer).handshakes_rejected.increment();
+        let mut rejections = self.rejections();
+        let known = rejections.contains_key(&(peer, by_peer));
+        if !known && rejections.len() >= MAX_PEERS {
             return;
         }
-        if refusals.insert((peer, by_peer), error) != Some(error) {
-            drop(refusals);
+        if rejections.insert((peer, by_peer), error) != Some(error) {
+            drop(rejections);
             let label = self.label(peer);
             if error.is_wrong_address() {
                 // The lane's task logs a warning if it lasts.
-                tracing::info!(peer = label, by_peer, %error, "handshake refused");
+                tracing::info!(peer = label, by_peer, %error, "handshake rejected");
             } else {
-                tracing::error!(peer = label, by_peer, %error, "handshake refused");
+                tracing::error!(peer = label, by_peer, %error, "handshake rejected");
             }
-            self.emit(TransportEvent::Refused { peer, by_peer, error });
+            self.emit(TransportEvent::Rejected { peer, by_peer, error });
         }
     }
 
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<(NodeId, bool), HandshakeError>> {
-        self.refusals.lock().expect("no thread panics with this lock")
+    fn rejections(&self) -> MutexGuard<'_, BTreeMap<(NodeId, bool), HandshakeError>> {
+        self.rejections.lock().expect("no thread panics with this lock")
     }
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
@@ -141,7 +141,7 @@ impl Shared {
                 storage_id: peer.storage_id,
             });
         }
-        self.refusals().retain(|(refused, _), _| *refused != peer.node);
+        self.rejections().retain(|(rejected, _), _| *rejected != peer.node);
         self.counters.of(peer.node).streams_open.increment();
         OpenStream {
             shared: Arc::clone(self),

@@ -37,7 +37,7 @@ pub struct TlsConfig {
     /// Whether a client whose certificate names hosts must connect from one of them.
     pub checks_client_address: bool,
     /// Whether the other side has the same settings, as the members of a cluster do. Then changed
-    /// files are refused if they would not accept their own certificate.
+    /// files are rejected if they would not accept their own certificate.
     pub is_symmetric: bool,
     /// Whether every server is accepted. Then TLS only protects against attackers who cannot
     /// redirect the connection.
@@ -85,7 +85,7 @@ pub enum TlsError {
     /// A setting is invalid.
     #[error("{0}")]
     Config(String),
-    /// The operating system refused a thread.
+    /// The operating system rejected a thread.
     #[error("the thread for TLS cannot be started: {0}")]
     Thread(String),
 }
@@ -156,7 +156,7 @@ impl TlsConfig {
         self.file_groups().into_iter().flatten().map(|path| (path.clone(), read(path))).collect()
     }
 
-    /// Loads changed files, unless the other side would refuse this one after the change.
+    /// Loads changed files, unless the other side would reject this one after the change.
     pub(super) fn reload(
         &self,
         contents: &FileContents,
@@ -185,7 +185,7 @@ impl TlsConfig {
         };
         let chain = certificates(&files.cert_file, contents)?;
         loaded.verifier.check_client(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
-            TlsError::file(&files.cert_file, format!("peers would refuse it: {}", reason(&error)))
+            TlsError::file(&files.cert_file, format!("peers would reject it: {}", reason(&error)))
         })
     }
 

@@ -84,7 +84,7 @@ impl Tls {
         let first = config.load(&contents)?;
         // As in etcd, this does not stop a start: the clock may be wrong.
         if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
-            tracing::error!(%error, "others will refuse this certificate");
+            tracing::error!(%error, "others will reject this certificate");
         }
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-tls")
@@ -114,7 +114,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// If the handshake fails. With TLS 1.3, a server refuses the client's certificate only after
+    /// If the handshake fails. With TLS 1.3, a server rejects the client's certificate only after
     /// the handshake. Then the first read fails.
     pub async fn connect(
         &self,
@@ -147,8 +147,8 @@ impl Tls {
                 verify::check_address(cert, address.ip()).await?;
             }
             let verifier = Arc::clone(&loaded.verifier);
-            let refusal = wait_until_refused(chain, UnixTime::now(), verifier, reloads);
-            Ok(Box::new(ServerStream { stream, refusal: Some(Box::pin(refusal)) }))
+            let rejection = wait_until_rejected(chain, UnixTime::now(), verifier, reloads);
+            Ok(Box::new(ServerStream { stream, rejection: Some(Box::pin(rejection)) }))
         };
         let runtime = self.0.runtime.as_ref().expect("it is not dropped");
         AbortOnDropHandle::new(runtime.spawn(handshake)).await?
@@ -247,7 +247,7 @@ async fn follow_files(
 
 /// Returns when changed files no longer allow a client's certificates. Their dates are compared
 /// with the time of the handshake, so expiry alone does not close a connection.
-async fn wait_until_refused(
+async fn wait_until_rejected(
     chain: Vec<CertificateDer<'static>>,
     accepted_at: UnixTime,
     mut verifier: Arc<Verifier>,
@@ -272,8 +272,8 @@ async fn wait_until_refused(
 /// A TLS connection from a client. Reads and writes fail once its certificate is no longer allowed.
 pub struct ServerStream {
     stream: server::TlsStream<Socket>,
-    /// See [`wait_until_refused`]. `None` after it has returned.
-    refusal: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// See [`wait_until_rejected`]. `None` after it has returned.
+    rejection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl ServerStream {
@@ -299,8 +299,8 @@ impl ServerStream {
         &mut self,
         context: &mut Context<'_>,
     ) -> io::Result<Pin<&mut server::TlsStream<Socket>>> {
-        self.refusal.take_if(|refusal| refusal.as_mut().poll(context).is_ready());
-        match self.refusal {
+        self.rejection.take_if(|rejection| rejection.as_mut().poll(context).is_ready());
+        match self.rejection {
             Some(_) => Ok(Pin::new(&mut self.stream)),
             None => Err(io::Error::other("the certificate is no longer accepted")),
         }

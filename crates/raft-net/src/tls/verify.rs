@@ -317,7 +317,7 @@ pub(super) fn reason(error: &Error) -> String {
             | Alert::UnknownCA
             | Alert::UnsupportedCertificate),
         ) => {
-            return format!("the other side refuses this side's certificate: {alert:?}");
+            return format!("the other side rejects this side's certificate: {alert:?}");
         }
         Error::InvalidCertificate(error) => match error {
             // The signature is bad if another CA has the name of a trusted one.

@@ -8,7 +8,7 @@ use raft_core::{
 };
 use raft_net::codec::MAX_NUMBER;
 use raft_net::{
-    ForwardOutcome, ForwardRefusal, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
     SnapshotProgress,
 };
 use raft_storage::Chunk;
@@ -91,15 +91,15 @@ fn request_id() -> impl Strategy<Value = RequestId> {
 
 fn forward_outcome() -> impl Strategy<Value = ForwardOutcome> {
     let reason = prop::sample::select(vec![
-        ForwardRefusal::NotLeader,
-        ForwardRefusal::LeadershipLost,
-        ForwardRefusal::Transferring,
-        ForwardRefusal::Overloaded,
+        ForwardRejection::NotLeader,
+        ForwardRejection::LeadershipLost,
+        ForwardRejection::Transferring,
+        ForwardRejection::Overloaded,
     ]);
     prop_oneof![
         position().prop_map(ForwardOutcome::Accepted),
         (reason, prop::option::of(node()))
-            .prop_map(|(reason, leader)| ForwardOutcome::Refused { reason, leader }),
+            .prop_map(|(reason, leader)| ForwardOutcome::Rejected { reason, leader }),
     ]
 }
 

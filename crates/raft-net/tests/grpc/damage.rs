@@ -119,6 +119,6 @@ fn a_flipped_bit_is_always_detected() {
     // Every fifth bit was flipped. A checksum must have detected a quarter of them at least. Others
     // may have damaged HTTP/2 itself.
     assert!(counts.messages_damaged > MESSAGE_BITS as u64 / 20, "{counts:?}");
-    assert!(counts.streams_refused >= counts.messages_damaged, "{counts:?}");
+    assert!(counts.streams_rejected >= counts.messages_damaged, "{counts:?}");
     assert_eq!(counts.processes_gone, 0, "{counts:?}");
 }

@@ -102,7 +102,7 @@ fn a_frame_above_the_limit_is_not_sent_and_later_ones_arrive() {
 }
 
 #[test]
-fn a_frame_above_the_receivers_limit_is_refused_and_later_ones_arrive() {
+fn a_frame_above_the_receivers_limit_is_rejected_and_later_ones_arrive() {
     let small = Options { max_frame_bytes: 10_000, ..Options::default() };
     let one = TestNode::start(listen(), identity(1, 101), Options::default());
     let two = TestNode::start(listen(), identity(2, 102), small);
@@ -177,12 +177,12 @@ fn a_connection_must_begin_with_a_valid_handshake() {
     let node = TestNode::start(listen(), identity(1, 101), Options::default());
     let mut raw = RawPeer::dial(&node);
     raw.send(Message::Frame(wire::Frame::default()));
-    assert_eq!(raw.reply().expect_err("refused").code(), Code::InvalidArgument);
+    assert_eq!(raw.reply().expect_err("rejected").code(), Code::InvalidArgument);
 
     let mut raw = RawPeer::dial(&node);
     raw.send(Message::Hello(hello(0, 1)));
-    let refused = raw.reply().expect_err("refused");
-    assert_eq!(refused.message(), "a node's id cannot be 0");
+    let rejected = raw.reply().expect_err("rejected");
+    assert_eq!(rejected.message(), "a node's id cannot be 0");
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_connection_without_a_handshake_times_out() {
         Options { handshake_timeout: std::time::Duration::from_millis(50), ..Options::default() };
     let node = TestNode::start(listen(), identity(1, 101), options);
     let mut raw = RawPeer::dial(&node);
-    assert_eq!(raw.reply().expect_err("refused").code(), Code::DeadlineExceeded);
+    assert_eq!(raw.reply().expect_err("rejected").code(), Code::DeadlineExceeded);
 }
 
 #[test]
@@ -199,23 +199,23 @@ fn an_invalid_frame_ends_the_stream_and_is_not_delivered() {
     let node = TestNode::start(listen(), identity(1, 101), Options::default());
     let mut raw = RawPeer::connected(&node, wire::Lane::Bulk);
     raw.send(Message::Frame(wire::Frame::default()));
-    let refused = raw.reply().expect_err("refused");
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("the frame's body is missing"), "{refused}");
+    let rejected = raw.reply().expect_err("rejected");
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert!(rejected.message().contains("the frame's body is missing"), "{rejected}");
     until("the stream is closed", || node.transport.counts()[&NodeId(2)].streams_open == 0);
-    assert_eq!(node.transport.counts()[&NodeId(2)].streams_refused, 1);
+    assert_eq!(node.transport.counts()[&NodeId(2)].streams_rejected, 1);
     assert_no_frames(&node);
 }
 
 #[test]
-fn messages_with_the_id_of_another_sender_are_refused() {
+fn messages_with_the_id_of_another_sender_are_rejected() {
     let node = TestNode::start(listen(), identity(1, 101), Options::default());
     let mut raw = RawPeer::connected(&node, wire::Lane::Urgent);
     let body = Some(wire::raft_message::Body::TimeoutNow(wire::TimeoutNow {}));
     let forged = wire::RaftMessage { from: 3, to: 1, term: 1, body };
     let body = Some(wire::frame::Body::Raft(forged));
     raw.send(Message::Frame(wire::Frame { body, ..Default::default() }));
-    let refused = raw.reply().expect_err("refused");
-    assert_eq!(refused.message(), "a message from 3 to 1 on the lane from 2 to 1");
+    let rejected = raw.reply().expect_err("rejected");
+    assert_eq!(rejected.message(), "a message from 3 to 1 on the lane from 2 to 1");
     assert_no_frames(&node);
 }

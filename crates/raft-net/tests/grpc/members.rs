@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Index, NodeId};
 use raft_net::grpc::{
-    ChangeCall, ClusterMembers, LostDataFolder, Options, ask_about_lost_data_folder, ask_change,
-    ask_hash, ask_members,
+    ChangeCall, ClusterMembers, LostDataDirectory, Options, ask_about_lost_data_directory,
+    ask_change, ask_hash, ask_members,
 };
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeRefusal, Changed, DataHash, HandshakeError, HashFuture,
+    ChangeFailure, ChangeFuture, ChangeRejection, Changed, DataHash, HandshakeError, HashFuture,
     HashRequest, LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS, MemberChange,
     MemberService, MemberStatus, Peer, Transport, TransportEvent,
 };
@@ -57,7 +57,7 @@ impl MemberService for TestMembers {
                 MemberChange::Remove(member_id) => {
                     Ok(Changed { member: member_id, members: vec![member()] })
                 }
-                _ => Err(ChangeRefusal::Unhealthy.into()),
+                _ => Err(ChangeRejection::Unhealthy.into()),
             }
         })
     }
@@ -139,7 +139,7 @@ fn many_leases_are_renewed_by_one_message() {
     assert_eq!(replies[3], LeaseReply::Remaining { ttl_seconds: 2, remaining });
     assert_eq!(replies.len(), requests.len());
     let too_many = [requests.clone(), requests].concat();
-    assert!(ask(&too_many).iter().all(|reply| *reply == LeaseReply::Retry), "it is refused");
+    assert!(ask(&too_many).iter().all(|reply| *reply == LeaseReply::Retry), "it is rejected");
 }
 
 /// The request uses the connection of a lane too.
@@ -175,11 +175,11 @@ fn start_with(members: &Arc<TestMembers>) -> TestNode {
     one
 }
 
-/// The next refused handshake: the peer, whether the peer refused it, and why. No peer may accept
+/// The next rejected handshake: the peer, whether the peer rejected it, and why. No peer may accept
 /// the node before that.
-fn refusal_of(node: &TestNode) -> (NodeId, bool, HandshakeError) {
-    node.wait_for("a refusal", |event| match event {
-        TransportEvent::Refused { peer, by_peer, error } => Some((peer, by_peer, error)),
+fn rejection_of(node: &TestNode) -> (NodeId, bool, HandshakeError) {
+    node.wait_for("a rejection", |event| match event {
+        TransportEvent::Rejected { peer, by_peer, error } => Some((peer, by_peer, error)),
         TransportEvent::PeerConnected { peer, .. } => panic!("{peer} welcomed {}", node.id()),
         _ => None,
     })
@@ -198,7 +198,7 @@ fn requests_about_members_are_answered() {
     let answer = runtime.block_on(ask_members(&options, &address));
     let members = vec![member()];
     let expected =
-        ClusterMembers { cluster: CLUSTER, answered_by: NodeId(1), has_committed: true, members };
+        ClusterMembers { cluster: CLUSTER, responder: NodeId(1), has_committed: true, members };
     assert_eq!(answer, Ok(expected));
 
     let ask = |call| runtime.block_on(ask_change(&options, std::slice::from_ref(&address), call));
@@ -206,7 +206,7 @@ fn requests_about_members_are_answered() {
     let done = Ok(Changed { member: NodeId(9), members: vec![member()] });
     assert_eq!(ask(call(remove.clone())), done);
     let promote = MemberChange::Promote(NodeId(9));
-    assert_eq!(ask(call(promote.clone())), Err(ChangeRefusal::Unhealthy.into()));
+    assert_eq!(ask(call(promote.clone())), Err(ChangeRejection::Unhealthy.into()));
     let stranger = ChangeCall { cluster: 0xbad, ..call(remove.clone()) };
     assert_eq!(ask(stranger), Err(ChangeFailure::NotMade), "another cluster's change");
     let received = service.received.lock().expect("no thread panicked").clone();
@@ -219,21 +219,21 @@ fn requests_about_members_are_answered() {
 }
 
 #[test]
-fn a_removed_member_is_refused_and_learns_that_it_was_removed() {
+fn a_removed_member_is_rejected_and_learns_that_it_was_removed() {
     let (one, two) = (start_with(&Arc::default()), start(2));
     two.knows(&[&one]);
-    assert_eq!(refusal_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
+    assert_eq!(rejection_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
 
     let options = Options::default();
     let addresses = [one.address.into()];
-    let answer = ask_about_lost_data_folder(&two.identity, &options, NodeId(1), &addresses);
+    let answer = ask_about_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
     let runtime = Runtime::new().expect("a runtime can be built");
     let answer = runtime.block_on(answer).expect("it answers");
     let incarnation = one.identity.incarnation;
-    assert_eq!(answer, LostDataFolder { incarnation, storage_id: None, is_removed: true });
+    assert_eq!(answer, LostDataDirectory { incarnation, storage_id: None, is_removed: true });
 }
 
-/// No node is refused before the members are known.
+/// No node is rejected before the members are known.
 #[test]
 fn early_connections_wait_until_the_members_are_known() {
     let listener = listen();
@@ -241,7 +241,7 @@ fn early_connections_wait_until_the_members_are_known() {
     let two = start(2);
     two.knows(&[&one]);
     one.serve(listener, Arc::new(TestMembers::default()));
-    assert_eq!(refusal_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
+    assert_eq!(rejection_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
 }
 
 /// A node that joins has no membership, so it knows no other node. One that was away for a long

@@ -61,7 +61,7 @@ fn a_snapshot_arrives_complete_and_in_order_on_its_own_lane() {
 }
 
 #[test]
-fn a_damaged_chunk_is_refused_and_not_delivered() {
+fn a_damaged_chunk_is_rejected_and_not_delivered() {
     let node = TestNode::start(listen(), identity(1, 101), Options::default());
     let mut raw = RawPeer::connected(&node, wire::Lane::Snapshot);
     let good = Chunk::new("000001.sst", 0, Bytes::from_static(b"content"), false, false);
@@ -77,8 +77,11 @@ fn a_damaged_chunk_is_refused_and_not_delivered() {
     };
     let body = Some(wire::frame::Body::SnapshotChunk(chunk));
     raw.send(Message::Frame(wire::Frame { body, ..Default::default() }));
-    let refused = raw.reply().expect_err("refused");
-    assert!(refused.message().contains("chunk 0 (000001.sst at byte 0) has checksum"), "{refused}");
+    let rejected = raw.reply().expect_err("rejected");
+    assert!(
+        rejected.message().contains("chunk 0 (000001.sst at byte 0) has checksum"),
+        "{rejected}"
+    );
     until("the stream is closed", || node.transport.counts()[&NodeId(2)].streams_open == 0);
     let events = node.events_so_far();
     assert!(

@@ -1,7 +1,7 @@
 //! Checks of a log store.
 //!
 //! After a crash, the store must hold the result of a prefix of the writes, with at least all that
-//! were acknowledged. So the ballot (the term and the vote) is never older than the last
+//! were acknowledged. So the hard state (the term and the vote) is never older than the last
 //! acknowledged one, and no acknowledged entry is missing.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Entry, EntryKind, Incarnation, Index, LogSizes, Membership, NodeId, Position,
+    Entry, EntryKind, HardState, Incarnation, Index, LogSizes, Membership, NodeId, Position,
     RequestId, SnapshotMeta, Term,
 };
 
@@ -51,7 +51,7 @@ pub trait LogFixture {
 pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     a_new_store_is_empty(&mut *make(1));
     reads_respect_their_limits(&mut *make(2));
-    invalid_writes_are_refused(make);
+    invalid_writes_are_rejected(make);
     for seed in 0..60 {
         random_runs_match_the_model(seed, &mut *make(seed));
     }
@@ -61,7 +61,7 @@ pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     }
     for seed in 0..8 {
         a_crash_during_recovery_loses_nothing(seed, make);
-        after_an_error_all_writes_are_refused_until_a_restart(seed, make);
+        after_an_error_all_writes_are_rejected_until_a_restart(seed, make);
     }
 }
 
@@ -100,7 +100,7 @@ fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
 }
 
 /// Makes writes that do not fit the log. After each, the log must still have its three entries.
-fn invalid_writes_are_refused(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
+fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     let beyond = SnapshotMeta { position: command(1, 9, 0).position(), ..bootstrap() };
     let invalid = [
         LogWrite::Append(vec![]),
@@ -201,8 +201,8 @@ fn command(term: u64, index: u64, bytes: usize) -> Entry {
     }
 }
 
-fn ballot(term: u64) -> LogWrite {
-    LogWrite::Ballot(Ballot { term: Term(term), vote: Some(NodeId(1)) })
+fn hard_state(term: u64) -> LogWrite {
+    LogWrite::HardState(HardState { term: Term(term), vote: Some(NodeId(1)) })
 }
 
 /// Groups of writes, with the expected state of the log after each write.
@@ -307,9 +307,9 @@ fn a_crash_during_recovery_loses_nothing(
     }
 }
 
-/// Each operation fails once. Then the store must refuse all writes, though the disk works again,
+/// Each operation fails once. Then the store must reject all writes, though the disk works again,
 /// and after a restart everything acknowledged must exist.
-fn after_an_error_all_writes_are_refused_until_a_restart(
+fn after_an_error_all_writes_are_rejected_until_a_restart(
     seed: u64,
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
 ) {
@@ -323,7 +323,10 @@ fn after_an_error_all_writes_are_refused_until_a_restart(
         }
         let failed = script.groups.iter().find(|group| store.write(&group.writes).is_err());
         let Some(failed) = failed else { return };
-        assert!(store.write(&[ballot(900)]).is_err(), "{context}: a write after it was accepted");
+        assert!(
+            store.write(&[hard_state(900)]).is_err(),
+            "{context}: a write after it was accepted"
+        );
         assert!(store.idle().is_err(), "{context}: it accepts `idle` after an error");
         drop(store);
         fixture.restart();
@@ -351,7 +354,7 @@ fn check_further_writes(
 ) {
     let last = model.last();
     let append = LogWrite::Append(vec![command(last.term.0 + 1, last.index.0 + 1, 30)]);
-    let group = [ballot(last.term.0 + 1), append];
+    let group = [hard_state(last.term.0 + 1), append];
     store.write(&group).unwrap_or_else(|error| panic!("{context}: then {error}"));
     group.iter().for_each(|write| model.perform(write));
     drop(store);
@@ -364,7 +367,7 @@ fn check_further_writes(
 /// A simple model of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Model {
-    ballot: Ballot,
+    hard_state: HardState,
     /// The position before the first entry, and the membership there.
     base: SnapshotMeta,
     entries: BTreeMap<u64, Entry>,
@@ -372,7 +375,7 @@ struct Model {
 
 impl Model {
     fn new(base: SnapshotMeta) -> Model {
-        Model { ballot: Ballot::default(), base, entries: BTreeMap::new() }
+        Model { hard_state: HardState::default(), base, entries: BTreeMap::new() }
     }
 
     fn last(&self) -> Position {
@@ -398,7 +401,7 @@ impl Model {
 
     fn perform(&mut self, write: &LogWrite) {
         match write {
-            LogWrite::Ballot(ballot) => self.ballot = *ballot,
+            LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => {
                 self.entries.split_off(&entries[0].index.0);
                 self.entries.extend(entries.iter().map(|entry| (entry.index.0, entry.clone())));
@@ -418,8 +421,8 @@ impl Model {
     fn draw(&self, random: &mut Random) -> LogWrite {
         let (first, last) = (self.first(), self.last());
         match random.below(20) {
-            0..3 => LogWrite::Ballot(Ballot {
-                term: Term(self.ballot.term.0.max(last.term.0) + random.below(2)),
+            0..3 => LogWrite::HardState(HardState {
+                term: Term(self.hard_state.term.0.max(last.term.0) + random.below(2)),
                 vote: Some(NodeId(random.below(4))).filter(|node| node.0 > 0),
             }),
             3..5 => {
@@ -427,7 +430,7 @@ impl Model {
                 LogWrite::Purge(self.meta_at(index))
             }
             5 if random.one_in(4) => {
-                let term = self.ballot.term.max(last.term);
+                let term = self.hard_state.term.max(last.term);
                 let index = Index(last.index.0 + 1 + random.below(5));
                 let position = Position { term, index };
                 LogWrite::Reset(SnapshotMeta { position, membership: draw_membership(random) })
@@ -441,7 +444,7 @@ impl Model {
     }
 
     fn draw_entries(&self, from: u64, random: &mut Random) -> Vec<Entry> {
-        let mut term = self.ballot.term.max(self.meta_at(from - 1).position.term);
+        let mut term = self.hard_state.term.max(self.meta_at(from - 1).position.term);
         (from..=from + random.below(6))
             .map(|index| {
                 term = Term(term.0 + u64::from(random.one_in(12)));
@@ -453,8 +456,8 @@ impl Model {
     /// A difference between the model and what a store found and reads, if there is one.
     fn difference(&self, store: &dyn LogStore) -> Option<String> {
         let found = store.recovered();
-        if found.ballot != self.ballot {
-            return Some(format!("ballot {}, not {}", found.ballot, self.ballot));
+        if found.hard_state != self.hard_state {
+            return Some(format!("hard state {}, not {}", found.hard_state, self.hard_state));
         }
         let log = &found.log;
         if (log.base(), log.last()) != (self.base.position, self.last()) {

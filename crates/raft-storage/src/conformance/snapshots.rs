@@ -42,8 +42,8 @@ pub fn snapshot_store(make: &mut dyn FnMut(u64) -> Box<dyn SnapshotFixture>) {
     a_finished_snapshot_is_the_newest(&mut *make(1));
     an_open_snapshot_can_be_read_after_newer_ones_are_made(&mut *make(2));
     a_received_snapshot_is_the_newest_only_after_its_promotion(&mut *make(3));
-    an_incomplete_or_damaged_stream_is_refused(&mut *make(4));
-    invalid_file_names_are_refused(&mut *make(5));
+    an_incomplete_or_damaged_stream_is_rejected(&mut *make(4));
+    invalid_file_names_are_rejected(&mut *make(5));
     for seed in 0..10 {
         a_crash_at_any_operation_leaves_a_complete_snapshot(seed, make);
     }
@@ -106,38 +106,38 @@ fn a_received_snapshot_is_the_newest_only_after_its_promotion(fixture: &mut dyn 
     check_newest(&*fixture.open().expect("opens"), 10, "promoted, after a restart");
 }
 
-fn an_incomplete_or_damaged_stream_is_refused(fixture: &mut dyn SnapshotFixture) {
+fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture) {
     let store = fixture.open().expect("opens");
     make_own(&*store, 3).expect("is made");
     let whole = chunks(&mut *store.open_newest().expect("is there"), 50);
-    let refused = |stream: &[Chunk], what: &str| {
+    let rejected = |stream: &[Chunk], what: &str| {
         let mut sink = store.receive(SENDER, transfer(1), meta(3)).expect("begins");
         let taken = stream.iter().try_for_each(|chunk| sink.write(chunk));
         assert!(taken.and_then(|()| sink.finish()).is_err(), "{what} was accepted");
         assert!(store.open_received(SENDER, transfer(1)).is_err(), "{what} can be opened");
     };
-    refused(&[], "nothing");
+    rejected(&[], "nothing");
     for at in 0..whole.len() {
-        refused(&whole[..at], "a stream without its end");
+        rejected(&whole[..at], "a stream without its end");
         let mut stream = whole.clone();
         let missing = stream.remove(at);
         // If the chunk is a whole file, only the transport can detect that it is missing: it
         // numbers the chunks.
         if missing.offset > 0 || !missing.ends_file {
-            refused(&stream, "a stream with a chunk left out");
+            rejected(&stream, "a stream with a chunk left out");
         }
         stream.insert(at, missing.clone());
         stream.insert(at, missing.clone());
-        refused(&stream, "a stream with a chunk twice");
+        rejected(&stream, "a stream with a chunk twice");
         stream[at].bytes = [&missing.bytes[..], b"x"].concat().into();
         stream.remove(at + 1);
-        refused(&stream, "a chunk with other bytes");
+        rejected(&stream, "a chunk with other bytes");
         stream[at] = Chunk { checksum: missing.checksum ^ 1, ..missing };
-        refused(&stream, "a chunk with another checksum");
+        rejected(&stream, "a chunk with another checksum");
     }
 }
 
-fn invalid_file_names_are_refused(fixture: &mut dyn SnapshotFixture) {
+fn invalid_file_names_are_rejected(fixture: &mut dyn SnapshotFixture) {
     let store = fixture.open().expect("opens");
     for name in ["", ".", "..", "a/b", "/a", "a\0"] {
         let mut sink = store.create().expect("creates");

@@ -1,17 +1,17 @@
 //! The file system, as far as the log and the snapshot store need it.
 //!
-//! [`OsFiles`] is a real folder. [`SimFiles`] is in memory and simulates crashes: data and names
+//! [`OsFiles`] is a real directory. [`SimFiles`] is in memory and simulates crashes: data and names
 //! that were not synced may be lost, torn, or kept in part. So a store can be tested with a crash
 //! between any two operations.
 //!
 //! ```text
-//!   segments ──┐                 ┌── OsFiles   (a folder)
+//!   segments ──┐                 ┌── OsFiles   (a directory)
 //!              ├──▶ Files, File ─┤
 //!   snapshots ─┘                 └── SimFiles  (memory, a seed, planned faults)
 //! ```
 //!
 //! Only two calls make anything durable: [`File::sync`] the content of a file, and
-//! [`Files::sync_folder`] the names in a folder. Everything else may or may not survive a power
+//! [`Files::sync_dir`] the names in a directory. Everything else may or may not survive a power
 //! loss, in any order.
 
 mod os;
@@ -25,8 +25,8 @@ use std::sync::Arc;
 pub use os::{DiskSpace, OsFiles};
 pub use sim::{Failure, Outage, SimCounters, SimFiles};
 
-/// A folder and everything below it. Names are relative paths with `/` between the parts. The empty
-/// name is the folder itself.
+/// A directory and everything below it. Names are relative paths with `/` between the parts. The empty
+/// name is the directory itself.
 pub trait Files: Send + Sync {
     /// The full path of a name, for messages.
     fn describe(&self, name: &str) -> String;
@@ -45,22 +45,22 @@ pub trait Files: Send + Sync {
     /// [`io::ErrorKind::NotFound`] if it does not exist.
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
 
-    /// Creates a folder if it does not exist.
+    /// Creates a directory if it does not exist.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
-    fn create_folder(&self, name: &str) -> io::Result<()>;
+    fn create_dir(&self, name: &str) -> io::Result<()>;
 
-    /// A view with a subfolder as its root. The subfolder is created, durably, if it does not
+    /// A view with a subdirectory as its root. The subdirectory is created, durably, if it does not
     /// exist.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
-    fn folder(&self, name: &str) -> io::Result<Arc<dyn Files>>;
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>>;
 
-    /// Renames a file or folder within its folder, atomically. An existing file of the new name is
+    /// Renames a file or directory within its directory, atomically. An existing file of the new name is
     /// replaced.
     ///
     /// # Errors
@@ -86,12 +86,12 @@ pub trait Files: Send + Sync {
         self.remove(name)
     }
 
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     ///
     /// # Errors
     ///
     /// If it does not exist, is not empty, or an I/O operation fails.
-    fn remove_folder(&self, name: &str) -> io::Result<()>;
+    fn remove_dir(&self, name: &str) -> io::Result<()>;
 
     /// Whether two names are hard links to the same file.
     ///
@@ -100,14 +100,14 @@ pub trait Files: Send + Sync {
     /// If one of them does not exist or an I/O operation fails.
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool>;
 
-    /// Makes the names in a folder durable: creations, renames and removals.
+    /// Makes the names in a directory durable: creations, renames and removals.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails. It is unknown then what is durable.
-    fn sync_folder(&self, name: &str) -> io::Result<()>;
+    fn sync_dir(&self, name: &str) -> io::Result<()>;
 
-    /// The names in a folder, sorted.
+    /// The names in a directory, sorted.
     ///
     /// # Errors
     ///

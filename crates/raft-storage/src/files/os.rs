@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use super::{File, Files, Lock};
 
-/// A real folder.
+/// A real directory.
 #[derive(Clone, Debug)]
 pub struct OsFiles {
     root: PathBuf,
 }
 
 impl OsFiles {
-    /// The folder at this path. It is created durably if it does not exist, with its parents.
+    /// The directory at this path. It is created durably if it does not exist, with its parents.
     ///
     /// # Errors
     ///
@@ -55,11 +55,11 @@ impl Files for OsFiles {
         Ok(Arc::new(OsFile { file }))
     }
 
-    fn create_folder(&self, name: &str) -> io::Result<()> {
+    fn create_dir(&self, name: &str) -> io::Result<()> {
         create_one(&self.path(name))
     }
 
-    fn folder(&self, name: &str) -> io::Result<Arc<dyn Files>> {
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {
         Ok(Arc::new(OsFiles::new(self.path(name))?))
     }
 
@@ -75,7 +75,7 @@ impl Files for OsFiles {
         remove(&self.path(name), Some(file))
     }
 
-    fn remove_folder(&self, name: &str) -> io::Result<()> {
+    fn remove_dir(&self, name: &str) -> io::Result<()> {
         fs::remove_dir(self.path(name))
     }
 
@@ -84,7 +84,7 @@ impl Files for OsFiles {
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
     }
 
-    fn sync_folder(&self, name: &str) -> io::Result<()> {
+    fn sync_dir(&self, name: &str) -> io::Result<()> {
         sync_path(&self.path(name))
     }
 
@@ -180,7 +180,7 @@ fn create_all(path: &Path) -> io::Result<()> {
     sync_path(parent)
 }
 
-/// As in etcd, only the owner may enter the folder. Otherwise each user of the machine could read
+/// As in etcd, only the owner may enter the directory. Otherwise each user of the machine could read
 /// all keys.
 fn create_one(path: &Path) -> io::Result<()> {
     match fs::DirBuilder::new().mode(0o700).create(path) {
@@ -221,7 +221,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The space on the file system of a file or folder.
+    /// The space on the file system of a file or directory.
     ///
     /// # Errors
     ///
@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_folders_and_locks_work() {
+    fn files_directories_and_locks_work() {
         let temp = tempfile::tempdir().unwrap();
         let files = OsFiles::new(temp.path().join("a/b")).unwrap();
         assert_eq!(fs::metadata(temp.path().join("a/b")).unwrap().mode() & 0o777, 0o700);
@@ -373,14 +373,14 @@ mod tests {
         assert_eq!(files.create("one").err().unwrap().kind(), ErrorKind::AlreadyExists);
         assert_eq!(files.open("none").err().unwrap().kind(), ErrorKind::NotFound);
         files.rename("one", "two").unwrap();
-        let below = files.folder("sub").unwrap();
+        let below = files.directory("sub").unwrap();
         below.create("three").unwrap();
-        files.sync_folder("").unwrap();
+        files.sync_dir("").unwrap();
         assert_eq!(files.list("").unwrap(), ["sub", "two"]);
         assert_eq!(files.list("sub").unwrap(), ["three"]);
-        assert!(files.remove_folder("sub").is_err(), "it is not empty");
+        assert!(files.remove_dir("sub").is_err(), "it is not empty");
         files.remove("sub/three").unwrap();
-        files.remove_folder("sub").unwrap();
+        files.remove_dir("sub").unwrap();
 
         let held = files.lock("lock").unwrap();
         assert_eq!(files.lock("lock").err().unwrap().kind(), ErrorKind::WouldBlock);

@@ -7,7 +7,7 @@
 //!
 //! - in a file, the last writes to each 512-byte sector may be lost, and the first lost one may
 //!   still be there in part; a change of the length may be lost;
-//! - in a folder, any creation, rename and removal may be lost.
+//! - in a directory, any creation, rename and removal may be lost.
 //!
 //! The choice depends only on the seed and the previous operations.
 
@@ -47,7 +47,7 @@ pub struct SimCounters {
     pub reads: u64,
     /// Bytes written to files.
     pub written_bytes: u64,
-    /// Syncs of files and folders that succeeded.
+    /// Syncs of files and directories that succeeded.
     pub syncs: u64,
     /// Files that lost everything that was not synced.
     pub lost: u64,
@@ -187,15 +187,15 @@ impl Files for SimFiles {
         Ok(self.handle(inode))
     }
 
-    fn create_folder(&self, name: &str) -> io::Result<()> {
-        self.disk().create_folder(self.incarnation, &self.path(name))
+    fn create_dir(&self, name: &str) -> io::Result<()> {
+        self.disk().create_dir(self.incarnation, &self.path(name))
     }
 
-    fn folder(&self, name: &str) -> io::Result<Arc<dyn Files>> {
-        self.create_folder(name)?;
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {
+        self.create_dir(name)?;
         let path = self.path(name);
         let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
-        self.disk().sync_folder(self.incarnation, parent)?;
+        self.disk().sync_dir(self.incarnation, parent)?;
         Ok(Arc::new(SimFiles {
             disk: self.disk.clone(),
             root: path,
@@ -211,16 +211,16 @@ impl Files for SimFiles {
         self.disk().remove(self.incarnation, &self.path(name))
     }
 
-    fn remove_folder(&self, name: &str) -> io::Result<()> {
-        self.disk().remove_folder(self.incarnation, &self.path(name))
+    fn remove_dir(&self, name: &str) -> io::Result<()> {
+        self.disk().remove_dir(self.incarnation, &self.path(name))
     }
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.disk().is_same_file(self.incarnation, &self.path(one), &self.path(other))
     }
 
-    fn sync_folder(&self, name: &str) -> io::Result<()> {
-        self.disk().sync_folder(self.incarnation, &self.path(name))
+    fn sync_dir(&self, name: &str) -> io::Result<()> {
+        self.disk().sync_dir(self.incarnation, &self.path(name))
     }
 
     fn list(&self, name: &str) -> io::Result<Vec<String>> {
@@ -306,7 +306,7 @@ mod tests {
             file.preallocate(2_048).unwrap();
             file.write_at(0, &[1; 1_024]).unwrap();
             file.sync().unwrap();
-            files.sync_folder("").unwrap();
+            files.sync_dir("").unwrap();
             file.write_at(512, &[2; 1_024]).unwrap();
             let files = files.restart(Outage::PowerLoss);
             let found = files.contents("file").unwrap();
@@ -378,7 +378,7 @@ mod tests {
         let lost = (0..50).filter(|seed| {
             let files = SimFiles::new(*seed);
             let file = files.create("file").unwrap();
-            files.sync_folder("").unwrap();
+            files.sync_dir("").unwrap();
             file.write_at(0, b"x").unwrap();
             files.fail_at(files.counters().operations + 1, Failure::Device);
             file.sync().unwrap_err();
@@ -394,7 +394,7 @@ mod tests {
         let file = files.create("file").unwrap();
         file.write_at(0, b"x").unwrap();
         files.remove("file").unwrap();
-        files.sync_folder("").unwrap();
+        files.sync_dir("").unwrap();
         let mut read = [0];
         file.read_at(0, &mut read).unwrap();
         assert_eq!(&read, b"x");

@@ -1,12 +1,12 @@
 //! The simulated disk of [`SimFiles`](super::SimFiles): inodes, planned faults, and counters.
 //!
-//! For each file and folder it stores the content that a process sees, the durable content, and the
+//! For each file and directory it stores the content that a process sees, the durable content, and the
 //! changes between them.
 //!
 //! ```text
 //!   durable ── pending changes, in order ──▶ current
 //!              a power loss keeps any of them: by sector in a file,
-//!              one by one in a folder
+//!              one by one in a directory
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +53,7 @@ impl SimDisk {
     pub(super) fn new(seed: u64) -> SimDisk {
         SimDisk {
             random: Random::new(seed),
-            inodes: BTreeMap::from([(ROOT, Inode::Folder(FolderInode::default()))]),
+            inodes: BTreeMap::from([(ROOT, Inode::Directory(DirectoryInode::default()))]),
             next_inode: ROOT + 1,
             locks: BTreeSet::new(),
             incarnation: 0,
@@ -110,7 +110,7 @@ impl SimDisk {
                         Loss::Everything => self.counters.lost += 1,
                         Loss::Parts => self.counters.torn += 1,
                     },
-                    Inode::Folder(folder) => folder.lose_power(&mut self.random),
+                    Inode::Directory(directory) => directory.lose_power(&mut self.random),
                 }
             }
         }
@@ -132,7 +132,7 @@ impl SimDisk {
     pub(super) fn create(&mut self, incarnation: u64, path: &str) -> io::Result<u64> {
         let crashes = self.begin(incarnation, OperationKind::Change)?;
         let (parent, name) = self.parent_of(path)?;
-        if self.folder(parent)?.current.contains_key(&name) {
+        if self.directory(parent)?.current.contains_key(&name) {
             return Err(ErrorKind::AlreadyExists.into());
         }
         let inode = self.add(parent, name, Inode::File(FileInode::default()))?;
@@ -141,14 +141,14 @@ impl SimDisk {
         Ok(inode)
     }
 
-    pub(super) fn create_folder(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
+    pub(super) fn create_dir(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
         self.check(incarnation)?;
         if let Ok(inode) = self.find(path) {
-            return self.folder(inode).map(|_| ());
+            return self.directory(inode).map(|_| ());
         }
         let crashes = self.begin(incarnation, OperationKind::Change)?;
         let (parent, name) = self.parent_of(path)?;
-        self.add(parent, name, Inode::Folder(FolderInode::default()))?;
+        self.add(parent, name, Inode::Directory(DirectoryInode::default()))?;
         self.end(crashes)
     }
 
@@ -172,17 +172,17 @@ impl SimDisk {
         let (parent, from) = self.parent_of(from)?;
         let (other, to) = self.parent_of(to)?;
         if parent != other {
-            return Err(io::Error::other("renames stay within a folder"));
+            return Err(io::Error::other("renames stay within a directory"));
         }
-        let target = self.folder(parent)?.current.get(&to).copied();
-        if let Some(Inode::Folder(target)) = target.and_then(|target| self.inodes.get(&target))
+        let target = self.directory(parent)?.current.get(&to).copied();
+        if let Some(Inode::Directory(target)) = target.and_then(|target| self.inodes.get(&target))
             && !target.current.is_empty()
         {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
-        let folder = self.folder(parent)?;
-        let inode = *folder.current.get(&from).ok_or(ErrorKind::NotFound)?;
-        folder.change(FolderChange::Rename(from, to, inode));
+        let directory = self.directory(parent)?;
+        let inode = *directory.current.get(&from).ok_or(ErrorKind::NotFound)?;
+        directory.change(DirectoryChange::Rename(from, to, inode));
         self.end(crashes)
     }
 
@@ -191,27 +191,27 @@ impl SimDisk {
         self.file(inode)?;
         let crashes = self.begin(incarnation, OperationKind::Change)?;
         let (parent, name) = self.parent_of(path)?;
-        self.folder(parent)?.change(FolderChange::Remove(name));
+        self.directory(parent)?.change(DirectoryChange::Remove(name));
         self.end(crashes)
     }
 
-    pub(super) fn remove_folder(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
+    pub(super) fn remove_dir(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
         let inode = self.find_for(incarnation, path)?;
-        if !self.folder(inode)?.current.is_empty() {
+        if !self.directory(inode)?.current.is_empty() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
         let crashes = self.begin(incarnation, OperationKind::Change)?;
         let (parent, name) = self.parent_of(path)?;
-        self.folder(parent)?.change(FolderChange::Remove(name));
+        self.directory(parent)?.change(DirectoryChange::Remove(name));
         self.end(crashes)
     }
 
-    pub(super) fn sync_folder(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
+    pub(super) fn sync_dir(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
         let inode = self.find_for(incarnation, path)?;
         if self.begin(incarnation, OperationKind::Sync)? {
             return self.end(true);
         }
-        self.may_have_unreachable |= self.folder(inode)?.sync();
+        self.may_have_unreachable |= self.directory(inode)?.sync();
         self.counters.syncs += 1;
         // The removal visits all inodes, so it is not done at each sync.
         if self.space_limit.is_some() || self.inodes.len() > 2 * self.kept_inodes {
@@ -231,7 +231,7 @@ impl SimDisk {
 
     pub(super) fn list(&mut self, incarnation: u64, path: &str) -> io::Result<Vec<String>> {
         let inode = self.find_for(incarnation, path)?;
-        Ok(self.folder(inode)?.current.keys().cloned().collect())
+        Ok(self.directory(inode)?.current.keys().cloned().collect())
     }
 
     pub(super) fn lock(&mut self, incarnation: u64, path: &str) -> io::Result<()> {
@@ -352,7 +352,7 @@ impl SimDisk {
         Err(machine_is_down())
     }
 
-    /// Refuses calls while the machine is down, and those of earlier processes.
+    /// Rejects calls while the machine is down, and those of earlier processes.
     fn check(&self, incarnation: u64) -> io::Result<()> {
         if self.crashed || incarnation != self.incarnation {
             Err(machine_is_down())
@@ -373,7 +373,7 @@ impl SimDisk {
         self.remove_unreachable();
         let length = |inode: &Inode| match inode {
             Inode::File(file) => file.current.len() as u64,
-            Inode::Folder(_) => 0,
+            Inode::Directory(_) => 0,
         };
         self.inodes.values().map(length).sum()
     }
@@ -382,11 +382,11 @@ impl SimDisk {
         let number = self.next_inode;
         self.next_inode += 1;
         self.inodes.insert(number, inode);
-        self.folder(parent)?.change(FolderChange::Add(name, number));
+        self.directory(parent)?.change(DirectoryChange::Add(name, number));
         Ok(number)
     }
 
-    /// Finds an inode. Refuses the call if it comes from an earlier process.
+    /// Finds an inode. Rejects the call if it comes from an earlier process.
     fn find_for(&mut self, incarnation: u64, path: &str) -> io::Result<u64> {
         self.check(incarnation)?;
         self.find(path)
@@ -395,7 +395,7 @@ impl SimDisk {
     fn find(&mut self, path: &str) -> io::Result<u64> {
         let mut at = ROOT;
         for part in path.split('/').filter(|part| !part.is_empty()) {
-            at = *self.folder(at)?.current.get(part).ok_or(ErrorKind::NotFound)?;
+            at = *self.directory(at)?.current.get(part).ok_or(ErrorKind::NotFound)?;
         }
         Ok(at)
     }
@@ -411,14 +411,14 @@ impl SimDisk {
     fn file(&mut self, inode: u64) -> io::Result<&mut FileInode> {
         match self.inodes.get_mut(&inode) {
             Some(Inode::File(file)) => Ok(file),
-            Some(Inode::Folder(_)) => Err(ErrorKind::IsADirectory.into()),
+            Some(Inode::Directory(_)) => Err(ErrorKind::IsADirectory.into()),
             None => Err(ErrorKind::NotFound.into()),
         }
     }
 
-    fn folder(&mut self, inode: u64) -> io::Result<&mut FolderInode> {
+    fn directory(&mut self, inode: u64) -> io::Result<&mut DirectoryInode> {
         match self.inodes.get_mut(&inode) {
-            Some(Inode::Folder(folder)) => Ok(folder),
+            Some(Inode::Directory(directory)) => Ok(directory),
             Some(Inode::File(_)) => Err(ErrorKind::NotADirectory.into()),
             None => Err(ErrorKind::NotFound.into()),
         }
@@ -429,15 +429,15 @@ impl SimDisk {
         if !std::mem::take(&mut self.may_have_unreachable) {
             return;
         }
-        let (mut found, mut folders) = (vec![ROOT], vec![ROOT]);
+        let (mut found, mut directories) = (vec![ROOT], vec![ROOT]);
         let mut next = 0;
-        while let Some(at) = folders.get(next) {
-            if let Some(Inode::Folder(folder)) = self.inodes.get(at) {
-                for below in folder.reachable() {
+        while let Some(at) = directories.get(next) {
+            if let Some(Inode::Directory(directory)) = self.inodes.get(at) {
+                for below in directory.reachable() {
                     found.push(below);
-                    let is_folder = matches!(self.inodes.get(&below), Some(Inode::Folder(_)));
-                    if is_folder && !folders.contains(&below) {
-                        folders.push(below);
+                    let is_dir = matches!(self.inodes.get(&below), Some(Inode::Directory(_)));
+                    if is_dir && !directories.contains(&below) {
+                        directories.push(below);
                     }
                 }
             }
@@ -470,7 +470,7 @@ const MAX_PENDING_CHANGES: usize = 64;
 #[derive(Clone, Debug)]
 pub(super) enum Inode {
     File(FileInode),
-    Folder(FolderInode),
+    Directory(DirectoryInode),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -634,21 +634,21 @@ fn extend(data: &mut Vec<u8>, length: u64) {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct FolderInode {
+pub(super) struct DirectoryInode {
     pub(super) current: BTreeMap<String, u64>,
     durable: BTreeMap<String, u64>,
-    pending: Vec<FolderChange>,
+    pending: Vec<DirectoryChange>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum FolderChange {
+pub(super) enum DirectoryChange {
     Add(String, u64),
     Remove(String),
     Rename(String, String, u64),
 }
 
-impl FolderInode {
-    pub(super) fn change(&mut self, change: FolderChange) {
+impl DirectoryInode {
+    pub(super) fn change(&mut self, change: DirectoryChange) {
         change.perform(&mut self.current);
         self.pending.push(change);
     }
@@ -658,7 +658,7 @@ impl FolderInode {
         let mut removes_names = false;
         for change in self.pending.drain(..) {
             change.perform(&mut self.durable);
-            removes_names |= !matches!(change, FolderChange::Add(..));
+            removes_names |= !matches!(change, DirectoryChange::Add(..));
         }
         removes_names
     }
@@ -680,27 +680,27 @@ impl FolderInode {
         self.current = self.durable.clone();
     }
 
-    /// All inodes that have a name in this folder now, or may have one after a power loss. Some are
+    /// All inodes that have a name in this directory now, or may have one after a power loss. Some are
     /// repeated.
     pub(super) fn reachable(&self) -> impl Iterator<Item = u64> {
         let pending = self.pending.iter().filter_map(|change| match change {
-            FolderChange::Add(_, inode) | FolderChange::Rename(_, _, inode) => Some(*inode),
-            FolderChange::Remove(_) => None,
+            DirectoryChange::Add(_, inode) | DirectoryChange::Rename(_, _, inode) => Some(*inode),
+            DirectoryChange::Remove(_) => None,
         });
         self.current.values().chain(self.durable.values()).copied().chain(pending)
     }
 }
 
-impl FolderChange {
+impl DirectoryChange {
     fn perform(&self, entries: &mut BTreeMap<String, u64>) {
         match self {
-            FolderChange::Add(name, inode) => {
+            DirectoryChange::Add(name, inode) => {
                 entries.insert(name.clone(), *inode);
             }
-            FolderChange::Remove(name) => {
+            DirectoryChange::Remove(name) => {
                 entries.remove(name);
             }
-            FolderChange::Rename(from, to, inode) => {
+            DirectoryChange::Rename(from, to, inode) => {
                 entries.remove(from);
                 entries.insert(to.clone(), *inode);
             }

@@ -142,10 +142,10 @@ fn read_tables(
 ) -> Result<(), StorageError> {
     // Read all files, so that their checksums are verified.
     while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
-    let folder = snapshot.folder();
-    let folder =
-        folder.ok_or_else(|| invalid_snapshot("it is RocksDB's, and lies in no real folder"))?;
-    crate::rocksdb::read_snapshot(&folder, names, take)
+    let directory = snapshot.directory();
+    let directory = directory
+        .ok_or_else(|| invalid_snapshot("it is RocksDB's, and lies in no real directory"))?;
+    crate::rocksdb::read_snapshot(&directory, names, take)
 }
 
 /// Returns an error: without RocksDB its files cannot be read.

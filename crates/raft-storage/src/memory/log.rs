@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Ballot, Entry, Index, LogSummary, SnapshotMeta};
+use raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 
 use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
@@ -27,7 +27,7 @@ impl MemoryLog {
         let incarnation = contents.incarnation;
         let log = contents.log.get_or_insert_with(|| Log::new(bootstrap));
         let recovered = RecoveredLog {
-            ballot: log.ballot,
+            hard_state: log.hard_state,
             log: log.summary.clone(),
             committed: log.summary.base().index,
             cut_off_bytes: 0,
@@ -44,7 +44,7 @@ impl LogStore for MemoryLog {
 
     fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError> {
         if self.failed {
-            return Err(StorageError::refused_after_error("memory"));
+            return Err(StorageError::rejected_after_error("memory"));
         }
         let mut contents = self.disk.lock();
         for write in group {
@@ -57,7 +57,7 @@ impl LogStore for MemoryLog {
     }
 
     fn idle(&mut self) -> Result<(), StorageError> {
-        if self.failed { Err(StorageError::refused_after_error("memory")) } else { Ok(()) }
+        if self.failed { Err(StorageError::rejected_after_error("memory")) } else { Ok(()) }
     }
 
     fn reader(&self) -> Arc<dyn LogReader> {
@@ -114,7 +114,7 @@ struct Contents {
 
 #[derive(Clone)]
 struct Log {
-    ballot: Ballot,
+    hard_state: HardState,
     summary: LogSummary,
     /// The entries that are not purged.
     entries: Vec<Entry>,
@@ -169,7 +169,11 @@ impl Contents {
 
 impl Log {
     fn new(meta: SnapshotMeta) -> Log {
-        Log { ballot: Ballot::default(), summary: LogSummary::new(meta), entries: Vec::new() }
+        Log {
+            hard_state: HardState::default(),
+            summary: LogSummary::new(meta),
+            entries: Vec::new(),
+        }
     }
 
     /// The entries from `first` on.
@@ -180,7 +184,7 @@ impl Log {
 
     fn perform(&mut self, write: &LogWrite) -> Result<(), StorageError> {
         match write {
-            LogWrite::Ballot(ballot) => self.ballot = *ballot,
+            LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries)?,
             LogWrite::Purge(meta) => {
                 if !self.summary.holds(meta.position) {

@@ -35,13 +35,13 @@ impl MemoryState {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] if the disk was written with another number of spaces.
+    /// [`StorageError::Rejected`] if the disk was written with another number of spaces.
     pub fn open(disk: &MemoryDisk, spaces: &[&str]) -> Result<MemoryState, StorageError> {
         let mut durable = disk.lock();
         let state = durable.state.clone().unwrap_or_else(|| Spaces::empty(spaces.len()));
         if state.count() != spaces.len() {
-            return Err(StorageError::Refused {
-                folder: "memory".to_owned(),
+            return Err(StorageError::Rejected {
+                directory: "memory".to_owned(),
                 why: format!(
                     "it was written with {} spaces, not {}; open it with the same ones",
                     state.count(),
@@ -169,7 +169,7 @@ impl Checkpoint for MemoryCheckpoint {
     }
 }
 
-/// Refuses the operations of a store after its process has ended.
+/// Rejects the operations of a store after its process has ended.
 fn check_incarnation(
     durable: &Durable,
     incarnation: u64,

@@ -23,7 +23,7 @@ use std::time::Duration;
 use rocksdb::checkpoint::Checkpoint as RocksDbCheckpoint;
 
 use super::database::{self, Database, RocksView, invalid_input};
-use super::folder::{self, Folder, failed};
+use super::directory::{self, Directory, failed};
 use super::options::Setup;
 use crate::error::StorageError;
 use crate::snapshot_store::SnapshotSink;
@@ -39,7 +39,7 @@ const NEVER_FLUSH: u64 = u64::MAX;
 /// The state after a certain commit, which is captured later.
 pub(super) struct PinnedState {
     database: Arc<Database>,
-    /// The folder for the captured files.
+    /// The directory for the captured files.
     target: PathBuf,
     /// How many flushes and merges had failed when the state was pinned.
     errors_before: u64,
@@ -48,7 +48,7 @@ pub(super) struct PinnedState {
 
 enum Capture {
     Pending,
-    Captured(Folder),
+    Captured(Directory),
     Failed(StorageError),
     Taken,
 }
@@ -76,10 +76,10 @@ impl PinnedState {
         drop(self.captured());
     }
 
-    /// Captures the state, if that is not done yet, and returns the folder with its files.
-    pub(super) fn take(&self) -> Result<Folder, StorageError> {
+    /// Captures the state, if that is not done yet, and returns the directory with its files.
+    pub(super) fn take(&self) -> Result<Directory, StorageError> {
         match std::mem::replace(&mut *self.captured(), Capture::Taken) {
-            Capture::Captured(folder) => Ok(folder),
+            Capture::Captured(directory) => Ok(directory),
             Capture::Failed(error) => Err(error),
             Capture::Pending | Capture::Taken => {
                 let what = "a checkpoint can be written only once".to_owned();
@@ -93,32 +93,32 @@ impl PinnedState {
         let mut capture_state = self.capture_state.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(*capture_state, Capture::Pending) {
             *capture_state = match self.link_files() {
-                Ok(folder) => Capture::Captured(folder),
+                Ok(directory) => Capture::Captured(directory),
                 Err(error) => Capture::Failed(error),
             };
         }
         capture_state
     }
 
-    fn link_files(&self) -> Result<Folder, StorageError> {
+    fn link_files(&self) -> Result<Directory, StorageError> {
         while self.database.waiting_buffers()? > 0 {
             if self.database.background_errors()? > self.errors_before {
                 let what = "its buffers could not be written out; RocksDB's journal, the file LOG \
                             beside, says why"
                     .to_owned();
-                return Err(invalid_input("flush", self.database.folder(), what));
+                return Err(invalid_input("flush", self.database.directory(), what));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        let folder = Folder::temporary(self.target.clone());
+        let directory = Directory::temporary(self.target.clone());
         let failed =
-            |error| database::failed("take a checkpoint of", self.database.folder(), &error);
+            |error| database::failed("take a checkpoint of", self.database.directory(), &error);
         RocksDbCheckpoint::new(self.database.rocks())
             .and_then(|checkpoint| {
                 checkpoint.create_checkpoint_with_log_size(&self.target, NEVER_FLUSH)
             })
             .map_err(failed)?;
-        Ok(folder)
+        Ok(directory)
     }
 }
 
@@ -139,13 +139,13 @@ impl Checkpoint for RocksCheckpoint {
     ) -> Result<Arc<dyn StateView>, StorageError> {
         let captured = self.pin.take()?;
         let files = files_of(captured.path())?;
-        let written = match sink.folder() {
+        let written = match sink.directory() {
             Some(target) => {
                 for name in &files {
-                    folder::relocate(&captured.path().join(name), &target.join(name))?;
+                    directory::relocate(&captured.path().join(name), &target.join(name))?;
                 }
-                folder::sync(&target)?;
-                Folder::new(target)
+                directory::sync(&target)?;
+                Directory::new(target)
             }
             None => {
                 for name in &files {
@@ -161,7 +161,7 @@ impl Checkpoint for RocksCheckpoint {
 
 /// The files of a captured state, without RocksDB's write-ahead log, which is always empty.
 fn files_of(captured: &Path) -> Result<Vec<String>, StorageError> {
-    let mut names = folder::list(captured)?;
+    let mut names = directory::list(captured)?;
     names.retain(|name| !name.ends_with(".log"));
     Ok(names)
 }

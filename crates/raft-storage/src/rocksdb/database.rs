@@ -12,7 +12,7 @@ use rocksdb::{
 };
 use self_cell::self_cell;
 
-use super::folder::Folder;
+use super::directory::Directory;
 use super::options::Setup;
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
@@ -30,14 +30,14 @@ pub(super) struct Database {
     pub(super) setup: Setup,
     /// Whether RocksDB may begin merges by itself. RocksDB calls them compactions.
     pub(super) merges_allowed: Mutex<bool>,
-    /// Declared after `rocks`, so that the database is closed before the folder is removed.
-    folder: Folder,
+    /// Declared after `rocks`, so that the database is closed before the directory is removed.
+    directory: Directory,
 }
 
 impl Database {
-    /// Creates a database in a new folder.
+    /// Creates a database in a new directory.
     pub(super) fn create(
-        folder: PathBuf,
+        directory: PathBuf,
         names: &Arc<Vec<String>>,
         setup: &Setup,
     ) -> Result<Database, StorageError> {
@@ -45,59 +45,64 @@ impl Database {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_error_if_exists(true);
-        let rocks = Rocks::open_cf_descriptors(&options, &folder, descriptors(names, setup))
-            .map_err(|error| failed("create", &folder, &error))?;
-        Ok(Database::new(rocks, Folder::new(folder), names, setup))
+        let rocks = Rocks::open_cf_descriptors(&options, &directory, descriptors(names, setup))
+            .map_err(|error| failed("create", &directory, &error))?;
+        Ok(Database::new(rocks, Directory::new(directory), names, setup))
     }
 
     /// Opens an existing database.
     pub(super) fn open(
-        folder: PathBuf,
+        directory: PathBuf,
         names: &Arc<Vec<String>>,
         setup: &Setup,
     ) -> Result<Database, StorageError> {
-        check_families(&folder, names)?;
+        check_families(&directory, names)?;
         let rocks =
-            Rocks::open_cf_descriptors(&setup.database()?, &folder, descriptors(names, setup))
-                .map_err(|error| failed_to_open(&folder, &error))?;
-        Ok(Database::new(rocks, Folder::new(folder), names, setup))
+            Rocks::open_cf_descriptors(&setup.database()?, &directory, descriptors(names, setup))
+                .map_err(|error| failed_to_open(&directory, &error))?;
+        Ok(Database::new(rocks, Directory::new(directory), names, setup))
     }
 
-    /// Opens a database for reading only. Its files are opened when they are read, so the folder
+    /// Opens a database for reading only. Its files are opened when they are read, so the directory
     /// must not be renamed until then.
     pub(super) fn open_read_only(
-        folder: Folder,
+        directory: Directory,
         names: &Arc<Vec<String>>,
         setup: &Setup,
     ) -> Result<Database, StorageError> {
         let (options, descriptors) = (setup.read_only()?, descriptors(names, setup));
         let rocks =
-            Rocks::open_cf_descriptors_read_only(&options, folder.path(), descriptors, false)
-                .map_err(|error| failed_to_open(folder.path(), &error))?;
-        Ok(Database::new(rocks, folder, names, setup))
+            Rocks::open_cf_descriptors_read_only(&options, directory.path(), descriptors, false)
+                .map_err(|error| failed_to_open(directory.path(), &error))?;
+        Ok(Database::new(rocks, directory, names, setup))
     }
 
-    fn new(rocks: Rocks, folder: Folder, names: &Arc<Vec<String>>, setup: &Setup) -> Database {
+    fn new(
+        rocks: Rocks,
+        directory: Directory,
+        names: &Arc<Vec<String>>,
+        setup: &Setup,
+    ) -> Database {
         Database {
             rocks,
             names: names.clone(),
             setup: setup.clone(),
             merges_allowed: Mutex::new(setup.merges_at_start()),
-            folder,
+            directory,
         }
     }
 
-    /// Removes the folder when the database is dropped.
+    /// Removes the directory when the database is dropped.
     pub(super) fn remove_on_drop(&self) {
-        self.folder.remove_on_drop();
+        self.directory.remove_on_drop();
     }
 
     pub(super) fn rocks(&self) -> &Rocks {
         &self.rocks
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// The column family of a space.
@@ -107,7 +112,7 @@ impl Database {
         family.ok_or_else(|| {
             let count = self.names.len();
             let what = format!("{space:?} is beyond the {count} that were opened");
-            invalid_input("look into", self.folder(), what)
+            invalid_input("look into", self.directory(), what)
         })
     }
 
@@ -132,7 +137,7 @@ impl Database {
         options.disable_wal(true);
         self.rocks
             .write_opt(writes, &options)
-            .map_err(|error| failed("commit to", self.folder(), &error))
+            .map_err(|error| failed("commit to", self.directory(), &error))
     }
 
     /// Writes the buffers of all spaces to files, at the same point. With `wait`, they are durable
@@ -143,13 +148,13 @@ impl Database {
         let families: Vec<_> = self.families().collect();
         self.rocks
             .flush_cfs_opt(&families, &options)
-            .map_err(|error| failed("flush", self.folder(), &error))
+            .map_err(|error| failed("flush", self.directory(), &error))
     }
 
     /// Waits until RocksDB has no merge to do.
     pub(super) fn wait_for_merges(&self) -> Result<(), StorageError> {
         let done = self.rocks.wait_for_compact(&WaitForCompactOptions::default());
-        done.map_err(|error| failed("merge", self.folder(), &error))
+        done.map_err(|error| failed("merge", self.directory(), &error))
     }
 
     /// The value that a key would have after a crash now.
@@ -161,7 +166,7 @@ impl Database {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
         let found = self.rocks.get_pinned_cf_opt(self.family(space)?, key, &options);
-        let found = found.map_err(|error| failed("read", self.folder(), &error))?;
+        let found = found.map_err(|error| failed("read", self.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -198,9 +203,9 @@ impl Database {
 
     fn property_of(&self, family: &ColumnFamily, property: &str) -> Result<u64, StorageError> {
         let value = self.rocks.property_int_value_cf(family, property);
-        let value = value.map_err(|error| failed("look into", self.folder(), &error))?;
+        let value = value.map_err(|error| failed("look into", self.directory(), &error))?;
         value.ok_or_else(|| {
-            invalid_input("look into", self.folder(), format!("it has no property {property}"))
+            invalid_input("look into", self.directory(), format!("it has no property {property}"))
         })
     }
 
@@ -222,10 +227,10 @@ fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
     names.iter().map(|name| ColumnFamilyDescriptor::new(name, setup.space(name))).collect()
 }
 
-/// Refuses a database that was written with other spaces.
-pub(super) fn check_families(folder: &Path, names: &[String]) -> Result<(), StorageError> {
-    let mut found = Rocks::list_cf(&Options::default(), folder)
-        .map_err(|error| failed_to_open(folder, &error))?;
+/// Rejects a database that was written with other spaces.
+pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), StorageError> {
+    let mut found = Rocks::list_cf(&Options::default(), directory)
+        .map_err(|error| failed_to_open(directory, &error))?;
     found.retain(|name| name != DEFAULT_FAMILY);
     let mut wanted: Vec<_> = names.iter().filter(|name| *name != DEFAULT_FAMILY).collect();
     found.sort();
@@ -233,8 +238,8 @@ pub(super) fn check_families(folder: &Path, names: &[String]) -> Result<(), Stor
     if found.iter().eq(wanted.iter().copied()) {
         return Ok(());
     }
-    Err(StorageError::Refused {
-        folder: folder.display().to_string(),
+    Err(StorageError::Rejected {
+        directory: directory.display().to_string(),
         why: format!(
             "it was written with the spaces {found:?}, not {wanted:?}; \
              run the version that wrote it"
@@ -276,7 +281,7 @@ impl StateView for RocksView {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let database = self.database();
         let found = self.snapshot.borrow_dependent().get_pinned_cf(database.family(space)?, key);
-        let found = found.map_err(|error| failed("read", database.folder(), &error))?;
+        let found = found.map_err(|error| failed("read", database.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -307,7 +312,7 @@ impl StateView for RocksView {
         let rows = self.snapshot.borrow_dependent().iterator_cf_opt(family, options, mode);
         Box::new(rows.map(|row| match row {
             Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
-            Err(error) => Err(failed("read", database.folder(), &error)),
+            Err(error) => Err(failed("read", database.directory(), &error)),
         }))
     }
 
@@ -324,20 +329,20 @@ impl StateView for RocksView {
 /// Converts an error of an open database.
 pub(super) fn failed(
     operation: &'static str,
-    folder: &Path,
+    directory: &Path,
     error: &rocksdb::Error,
 ) -> StorageError {
     match error.kind() {
-        ErrorKind::Corruption => corrupt(folder, error.as_ref()),
-        _ => StorageError::io(operation, folder.display().to_string(), other(error)),
+        ErrorKind::Corruption => corrupt(directory, error.as_ref()),
+        _ => StorageError::io(operation, directory.display().to_string(), other(error)),
     }
 }
 
 /// Converts an error of opening a database that should exist. A missing file means damage here.
-pub(super) fn failed_to_open(folder: &Path, error: &rocksdb::Error) -> StorageError {
+pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> StorageError {
     if error.kind() == ErrorKind::IOError && error.as_ref().contains("/LOCK: ") {
-        return StorageError::Refused {
-            folder: folder.display().to_string(),
+        return StorageError::Rejected {
+            directory: directory.display().to_string(),
             why: "it is still open in this process: drop all views of it first".to_owned(),
         };
     }
@@ -346,13 +351,13 @@ pub(super) fn failed_to_open(folder: &Path, error: &rocksdb::Error) -> StorageEr
         ErrorKind::IOError => error.as_ref().contains("No such file"),
         _ => false,
     };
-    if missing { corrupt(folder, error.as_ref()) } else { failed("open", folder, error) }
+    if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
 }
 
 /// The error for a damaged database.
-pub(super) fn corrupt(folder: &Path, what: &str) -> StorageError {
+pub(super) fn corrupt(directory: &Path, what: &str) -> StorageError {
     StorageError::Corrupt {
-        file: folder.display().to_string(),
+        file: directory.display().to_string(),
         offset: offset_in(what).unwrap_or(0),
         index: None,
         what: what.to_owned(),
@@ -361,9 +366,13 @@ pub(super) fn corrupt(folder: &Path, what: &str) -> StorageError {
 }
 
 /// The error for an invalid call.
-pub(super) fn invalid_input(operation: &'static str, folder: &Path, what: String) -> StorageError {
+pub(super) fn invalid_input(
+    operation: &'static str,
+    directory: &Path,
+    what: String,
+) -> StorageError {
     let source = io::Error::new(io::ErrorKind::InvalidInput, what);
-    StorageError::io(operation, folder.display().to_string(), source)
+    StorageError::io(operation, directory.display().to_string(), source)
 }
 
 fn other(error: &rocksdb::Error) -> io::Error {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::database::{Database, RocksView, check_families, invalid_input};
-use super::folder::{self, Folder, failed};
+use super::directory::{self, Directory, failed};
 use super::options::{RocksOptions, Setup};
 use crate::error::StorageError;
 use crate::memory::dump;
@@ -25,8 +25,8 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 /// The file that every database has.
 const CURRENT: &str = "CURRENT";
 
-/// Creates a database from the files of a snapshot in a new folder. Everything is durable on return
-/// except the name of the folder.
+/// Creates a database from the files of a snapshot in a new directory. Everything is durable on return
+/// except the name of the directory.
 ///
 /// Every file is read, so that its checksum is verified. Files with the ending `.sst` never change,
 /// so they are linked. Other files are copied. The records of a state in memory are written to a
@@ -36,9 +36,9 @@ pub(super) fn create_from_snapshot(
     target: PathBuf,
     names: &Arc<Vec<String>>,
     setup: &Setup,
-) -> Result<Folder, StorageError> {
+) -> Result<Directory, StorageError> {
     fs::create_dir(&target).map_err(|error| failed("create", &target, error))?;
-    let target = Folder::temporary(target);
+    let target = Directory::temporary(target);
     let mut complete = false;
     let mut unfinished_file = None;
     while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
@@ -52,10 +52,10 @@ pub(super) fn create_from_snapshot(
             break;
         }
         let path = target_path(target.path(), &chunk.file)?;
-        let source_folder = snapshot.folder().filter(|_| chunk.file.ends_with(".sst"));
-        if let Some(source_folder) = source_folder {
+        let source_dir = snapshot.directory().filter(|_| chunk.file.ends_with(".sst"));
+        if let Some(source_dir) = source_dir {
             if chunk.ends_file {
-                folder::link(&source_folder.join(&chunk.file), &path)?;
+                directory::link(&source_dir.join(&chunk.file), &path)?;
             }
             continue;
         }
@@ -76,22 +76,22 @@ pub(super) fn create_from_snapshot(
         let what = "it was made by another kind of store".to_owned();
         return Err(invalid_input("install a snapshot into", target.path(), what));
     }
-    folder::sync(target.path())?;
+    directory::sync(target.path())?;
     Ok(target)
 }
 
-/// Reads all records of a database in the folder of a snapshot, and passes them to `take` in
+/// Reads all records of a database in the directory of a snapshot, and passes them to `take` in
 /// batches.
 pub(crate) fn read_snapshot(
-    folder: &Path,
+    directory: &Path,
     names: &[String],
     take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    check_families(folder, names)?;
+    check_families(directory, names)?;
     let options = RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() };
     let names = Arc::new(names.to_vec());
-    let folder = Folder::new(folder.to_owned());
-    let database = Database::open_read_only(folder, &names, &Setup::new(options))?;
+    let directory = Directory::new(directory.to_owned());
+    let database = Database::open_read_only(directory, &names, &Setup::new(options))?;
     let view = RocksView::new(Arc::new(database));
     for space in (0..names.len()).map(|space| Keyspace(space as u8)) {
         let mut batch = Vec::new();

@@ -17,7 +17,7 @@ use std::sync::{MutexGuard, PoisonError};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 
 use super::database::{Database, failed, invalid_input};
-use super::folder;
+use super::directory;
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
@@ -59,7 +59,7 @@ pub(super) fn merge(
                 let what = "its files could not be merged; RocksDB's journal, the file LOG \
                             beside, says why"
                     .to_owned();
-                return Err(invalid_input("merge", database.folder(), what));
+                return Err(invalid_input("merge", database.directory(), what));
             }
         }
     }
@@ -93,7 +93,7 @@ impl Database {
     /// Lets RocksDB begin merges only if `free_bytes` are enough for the files that they write
     /// before the old ones are removed. Returns how many bytes may still be written for merges and
     /// flushes.
-    pub(super) fn keep_merges_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
+    pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         if free_bytes >= self.setup.ample_bytes() {
             return self.allow_merges(true).map(|()| 0);
         }
@@ -124,7 +124,7 @@ impl Database {
 
     /// The files of the current state.
     pub(super) fn files(&self) -> Result<Vec<LiveFile>, StorageError> {
-        let failed = |error| failed("list the files of", self.folder(), &error);
+        let failed = |error| failed("list the files of", self.directory(), &error);
         self.rocks().live_files().map_err(failed)
     }
 
@@ -164,17 +164,18 @@ impl Database {
         Ok(in_use)
     }
 
-    /// The size of the files in the folder that are not, or no longer, part of the state: those
+    /// The size of the files in the directory that are not, or no longer, part of the state: those
     /// that are being written, and replaced ones that will be removed.
     fn temporary_bytes(&self) -> Result<u64, StorageError> {
         let known = self.sum("rocksdb.total-sst-files-size")?;
         let mut found = 0;
-        for name in folder::list(self.folder())?.iter().filter(|name| name.ends_with(".sst")) {
-            let path = self.folder().join(name);
+        for name in directory::list(self.directory())?.iter().filter(|name| name.ends_with(".sst"))
+        {
+            let path = self.directory().join(name);
             match fs::metadata(&path) {
                 Ok(file) => found += file.len(),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(folder::failed("look at", &path, error)),
+                Err(error) => return Err(directory::failed("look at", &path, error)),
             }
         }
         Ok(found.saturating_sub(known))
@@ -192,7 +193,7 @@ impl Database {
         let value = if are_allowed { "false" } else { "true" };
         for family in self.families() {
             let set = self.rocks().set_options_cf(family, &[("disable_auto_compactions", value)]);
-            set.map_err(|error| failed("set up merges of", self.folder(), &error))?;
+            set.map_err(|error| failed("set up merges of", self.directory(), &error))?;
         }
         *allowed = are_allowed;
         Ok(())

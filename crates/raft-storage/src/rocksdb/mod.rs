@@ -15,9 +15,9 @@
 //!
 //! **Views** are snapshots of RocksDB. They are cheap, and any thread can read them while commits
 //! continue. A view keeps its database open, even after an installation has replaced it. Then the
-//! folder is removed with the last view.
+//! directory is removed with the last view.
 //!
-//! **Checkpoints** are hard links to the files, which are moved into the folder of the snapshot.
+//! **Checkpoints** are hard links to the files, which are moved into the directory of the snapshot.
 //! The module `checkpoint` explains how a checkpoint keeps the state at one point while commits
 //! continue.
 //!
@@ -30,12 +30,12 @@
 //! It begins them by itself; [`StateStore::reclaim`] is a merge on request.
 //!
 //! Damage is detected when the database is opened (missing files, wrong lengths) or when a block is
-//! read (checksums). Both give [`StorageError::Corrupt`]. After a failed write the store refuses
+//! read (checksums). Both give [`StorageError::Corrupt`]. After a failed write the store rejects
 //! all further writes.
 
 mod checkpoint;
 mod database;
-mod folder;
+mod directory;
 mod install;
 pub mod log;
 mod merge;
@@ -52,13 +52,13 @@ use raft_core::NodeId;
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::database::{Database, RocksView, corrupt};
-use self::folder::failed;
+use self::directory::failed;
 use self::merge::merge;
 use self::options::Setup;
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
+use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
 use crate::files::{Files, Lock, OsFiles};
-use crate::folder::{FolderId, lock};
 use crate::random::Random;
 use crate::snapshot_store::SnapshotSource;
 use crate::state_store::{Checkpoint, Keyspace, Mutation, StateStore, StateView};
@@ -67,7 +67,7 @@ pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig};
 pub use self::options::RocksOptions;
 
-/// The name prefixes of the folders of databases and of checkpoints.
+/// The name prefixes of the directories of databases and of checkpoints.
 const DATABASE: &str = "db-";
 const CHECKPOINT: &str = "pin-";
 
@@ -81,7 +81,7 @@ pub struct RocksConfig {
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The id of a new folder is derived from it.
+    /// A new random number at each start. The id of a new directory is derived from it.
     pub seed: u64,
     /// Memory, files and threads.
     pub options: RocksOptions,
@@ -96,7 +96,7 @@ impl RocksConfig {
 
 /// A [`StateStore`] on RocksDB; see the [module](self).
 ///
-/// Views keep their database open. Drop them before the same folder is opened again in this
+/// Views keep their database open. Drop them before the same directory is opened again in this
 /// process.
 pub struct RocksState {
     files: OsFiles,
@@ -108,8 +108,8 @@ pub struct RocksState {
     writer: Mutex<Writer>,
     /// Held during a merge on request.
     merge_lock: Mutex<()>,
-    /// The number of the next folder.
-    next_folder: AtomicU64,
+    /// The number of the next directory.
+    next_dir: AtomicU64,
     _lock: Box<dyn Lock>,
 }
 
@@ -127,39 +127,39 @@ struct Writer {
 }
 
 impl RocksState {
-    /// Opens the state in a folder, or creates it there, with one space per name. What a crash left
+    /// Opens the state in a directory, or creates it there, with one space per name. What a crash left
     /// incomplete is removed.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] if the folder is in use, belongs to another node or cluster, has
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, has
     /// another format, or was written with other spaces. [`StorageError::Corrupt`] if something is
     /// missing or damaged. Otherwise if an I/O operation fails.
     pub fn open(
-        folder: &Path,
+        directory: &Path,
         spaces: &[&str],
         config: RocksConfig,
     ) -> Result<RocksState, StorageError> {
-        let files = OsFiles::new(folder).map_err(|error| failed("create", folder, error))?;
+        let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
         let lock = lock(&files)?;
         let names = Arc::new(spaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = Setup::new(config.options.clone());
-        let storage_id = match FolderId::read(&files)? {
+        let storage_id = match DirectoryId::read(&files)? {
             Some(id) => {
                 id.check(&files, config.node, config.cluster)?;
                 id.storage_id
             }
-            None => create(&files, folder, &names, &setup, &config)?,
+            None => create(&files, directory, &names, &setup, &config)?,
         };
         let pointer = Pointer::read(&files)?.ok_or_else(|| {
-            corrupt(&folder.join(POINTER), "it is gone, though the folder is whole")
+            corrupt(&directory.join(POINTER), "it is gone, though the directory is whole")
         })?;
-        remove_all_but(folder, pointer.database)?;
-        let database = Database::open(database_folder(folder, pointer.database), &names, &setup)?;
+        remove_all_but(directory, pointer.database)?;
+        let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
         let pin = Weak::new();
         Ok(RocksState {
             files,
-            root: folder.to_owned(),
+            root: directory.to_owned(),
             storage_id,
             names,
             setup,
@@ -172,12 +172,12 @@ impl RocksState {
                 is_merging: false,
             }),
             merge_lock: Mutex::new(()),
-            next_folder: AtomicU64::new(pointer.database + 1),
+            next_dir: AtomicU64::new(pointer.database + 1),
             _lock: lock,
         })
     }
 
-    /// The random id of the folder, chosen when it was created.
+    /// The random id of the directory, chosen when it was created.
     pub fn storage_id(&self) -> u64 {
         self.storage_id
     }
@@ -190,12 +190,12 @@ impl RocksState {
     fn writer(&self) -> Result<MutexGuard<'_, Writer>, StorageError> {
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if writer.failed {
-            return Err(StorageError::refused_after_error(self.files.describe("")));
+            return Err(StorageError::rejected_after_error(self.files.describe("")));
         }
         Ok(writer)
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are refused.
+    /// Runs a step that changes the disk. After an error, all later steps are rejected.
     fn guarded(
         &self,
         step: impl FnOnce(&mut Writer) -> Result<(), StorageError>,
@@ -207,7 +207,7 @@ impl RocksState {
     }
 
     fn next_number(&self) -> u64 {
-        self.next_folder.fetch_add(1, Ordering::Relaxed)
+        self.next_dir.fetch_add(1, Ordering::Relaxed)
     }
 }
 
@@ -265,13 +265,13 @@ impl StateStore for RocksState {
             let number = self.next_number();
             let received = install::create_from_snapshot(
                 snapshot,
-                database_folder(&self.root, number),
+                database_dir(&self.root, number),
                 &self.names,
                 &self.setup,
             )?;
-            folder::sync(&self.root)?;
+            directory::sync(&self.root)?;
             let database = Database::open(received.path().to_owned(), &self.names, &self.setup)?;
-            // Even if the next step fails, the pointer may name this folder.
+            // Even if the next step fails, the pointer may name this directory.
             received.keep();
             let pointer = Pointer { database: number, installing: true };
             pointer.write(&self.files)?;
@@ -323,8 +323,8 @@ impl StateStore for RocksState {
         self.database().bytes_in_use(row_counts)
     }
 
-    fn keep_merges_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
-        self.database().keep_merges_within(free_bytes)
+    fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
+        self.database().keep_compactions_within(free_bytes)
     }
 }
 
@@ -337,7 +337,7 @@ impl Drop for MergeGuard<'_> {
     }
 }
 
-/// Creates a state in a folder without an identity, and returns its storage id. The identity is
+/// Creates a state in a directory without an identity, and returns its storage id. The identity is
 /// written last. What a crash leaves before that is removed by the next attempt.
 fn create(
     files: &OsFiles,
@@ -346,24 +346,24 @@ fn create(
     setup: &Setup,
     config: &RocksConfig,
 ) -> Result<u64, StorageError> {
-    for name in folder::list(root)?.iter().filter(|name| name.starts_with(DATABASE)) {
+    for name in directory::list(root)?.iter().filter(|name| name.starts_with(DATABASE)) {
         let path = root.join(name);
-        if folder::list(&path)?.iter().any(|file| file.ends_with(".sst")) {
-            return Err(corrupt(&path, "it holds a state, but the folder's identity is gone"));
+        if directory::list(&path)?.iter().any(|file| file.ends_with(".sst")) {
+            return Err(corrupt(&path, "it holds a state, but the directory's identity is gone"));
         }
     }
     let pointer = Pointer { database: 1, installing: false };
     // Databases are numbered from 1, so this removes all of them.
     remove_all_but(root, 0)?;
-    Database::create(database_folder(root, pointer.database), names, setup)?;
-    folder::sync(root)?;
+    Database::create(database_dir(root, pointer.database), names, setup)?;
+    directory::sync(root)?;
     pointer.write(files)?;
     let storage_id = Random::new(config.seed).next();
-    FolderId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
+    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
 }
 
-fn database_folder(root: &Path, number: u64) -> PathBuf {
+fn database_dir(root: &Path, number: u64) -> PathBuf {
     root.join(format!("{DATABASE}{number:016x}"))
 }
 
@@ -371,7 +371,7 @@ fn database_folder(root: &Path, number: u64) -> PathBuf {
 /// for a long time, may have left them.
 fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
     let kept = format!("{DATABASE}{database:016x}");
-    for name in folder::list(root)? {
+    for name in directory::list(root)? {
         let path = root.join(&name);
         let failed = |error| failed("remove", &path, error);
         if name == POINTER_TEMPORARY {

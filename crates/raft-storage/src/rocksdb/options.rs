@@ -22,9 +22,9 @@ pub struct RocksOptions {
     /// do not have the key. Unknown names are ignored.
     pub filtered_spaces: Vec<String>,
     /// Whether RocksDB begins no merge until
-    /// [`keep_merges_within`](crate::StateStore::keep_merges_within) reports enough space.
+    /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough space.
     /// Otherwise the first merge after a start could fill a disk that is almost full.
-    pub merges_wait_for_space: bool,
+    pub compactions_wait_for_space: bool,
 }
 
 impl Default for RocksOptions {
@@ -35,7 +35,7 @@ impl Default for RocksOptions {
             background_jobs: 2,
             max_open_files: 512,
             filtered_spaces: Vec::new(),
-            merges_wait_for_space: false,
+            compactions_wait_for_space: false,
         }
     }
 }
@@ -85,7 +85,7 @@ impl Setup {
 
     /// The same setup, but merges do not wait for space.
     pub(super) fn with_merges(&self) -> Setup {
-        let options = RocksOptions { merges_wait_for_space: false, ..self.options.clone() };
+        let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
         Setup { options, cache: self.cache.clone() }
     }
 
@@ -102,7 +102,7 @@ impl Setup {
 
     /// Whether RocksDB may begin merges in a database that was just opened.
     pub(super) fn merges_at_start(&self) -> bool {
-        !self.options.merges_wait_for_space
+        !self.options.compactions_wait_for_space
     }
 
     /// The most bytes that one merge between two lower levels writes. The last file may exceed

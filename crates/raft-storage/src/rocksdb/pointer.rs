@@ -5,7 +5,7 @@
 //! ```text
 //!    0  magic       8 bytes  "BALSACUR"
 //!    8  format      u32      1
-//!   12  database    u64      the number in the name of the folder of the database
+//!   12  database    u64      the number in the name of the directory of the database
 //!   20  installing  u32      1 while a snapshot is being installed, otherwise 0
 //!   24  checksum    u32      CRC-32C of all bytes before it
 //! ```
@@ -19,10 +19,10 @@ use std::path::Path;
 use bytes::BufMut;
 
 use super::database;
+use crate::directory::replace_file;
 use crate::encoding::Reader;
 use crate::error::StorageError;
 use crate::files::Files;
-use crate::folder::replace_file;
 
 pub(super) const POINTER: &str = "current";
 /// The name under which the file is written before the rename.
@@ -80,7 +80,7 @@ fn decode(bytes: &[u8]) -> Result<Pointer, &'static str> {
     }
     let mut reader = Reader { rest: body.strip_prefix(MAGIC).ok_or("it names no database")? };
     if reader.u32()? != FORMAT {
-        return Err("its format is not that of its folder");
+        return Err("its format is not that of its directory");
     }
     let database = reader.u64()?;
     let installing = match reader.u32()? {

@@ -24,7 +24,7 @@
 //! The payload holds the writes of the group, one after the other:
 //!
 //! ```text
-//!   ballot   1  term u64, has-vote u8, vote u64
+//!   hard state   1  term u64, has-vote u8, vote u64
 //!   append   2  count u32, then each entry:
 //!               ┌────────┬─────────┬───────┬─────────┬───────┬──────────┬───────┐
 //!               │term u64│index u64│kind u8│format u8│request│length u32│payload│
@@ -42,10 +42,12 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
-use raft_core::{Ballot, Entry, EntryKind, Index, NodeId, Position, RequestId, SnapshotMeta, Term};
+use raft_core::{
+    Entry, EntryKind, HardState, Index, NodeId, Position, RequestId, SnapshotMeta, Term,
+};
 
 use super::segment::BufferedFile;
-use crate::encoding::{Reader, put_ballot, put_meta, put_request};
+use crate::encoding::{Reader, put_hard_state, put_meta, put_request};
 use crate::log_store::LogWrite;
 
 /// Frames begin at multiples of this: the smallest unit that a disk writes, in bytes.
@@ -63,7 +65,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = 64 * 1024 * 1024;
 pub(super) const MAX_ENTRY_BYTES: usize = 1024 * 1024 * 1024;
 
 // The kinds of writes in a payload.
-const BALLOT: u8 = 1;
+const HARD_STATE: u8 = 1;
 const APPEND: u8 = 2;
 const PURGE: u8 = 3;
 const RESET: u8 = 4;
@@ -196,7 +198,7 @@ fn complete(out: &mut Vec<u8>, magic: &[u8; 4], header: &FrameHeader) -> u32 {
 /// A write of a group, or a part of an append that is split between frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WritePart<'a> {
-    Ballot(&'a Ballot),
+    HardState(&'a HardState),
     Append(&'a [Entry]),
     Purge(&'a SnapshotMeta),
     Reset(&'a SnapshotMeta),
@@ -205,9 +207,9 @@ pub(super) enum WritePart<'a> {
 impl WritePart<'_> {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         match self {
-            WritePart::Ballot(ballot) => {
-                out.put_u8(BALLOT);
-                put_ballot(out, ballot);
+            WritePart::HardState(hard_state) => {
+                out.put_u8(HARD_STATE);
+                put_hard_state(out, hard_state);
             }
             WritePart::Append(entries) => put_append(out, entries),
             WritePart::Purge(meta) => {
@@ -228,7 +230,9 @@ pub(super) fn split_into_frames(group: &[LogWrite], frame_bytes: usize) -> Vec<V
     let mut bytes = 0;
     for write in group {
         match write {
-            LogWrite::Ballot(ballot) => push_part(&mut frames, WritePart::Ballot(ballot)),
+            LogWrite::HardState(hard_state) => {
+                push_part(&mut frames, WritePart::HardState(hard_state))
+            }
             LogWrite::Purge(meta) => push_part(&mut frames, WritePart::Purge(meta)),
             LogWrite::Reset(meta) => push_part(&mut frames, WritePart::Reset(meta)),
             LogWrite::Append(entries) if entries.is_empty() => {
@@ -276,7 +280,7 @@ fn count_fitting(entries: &[Entry], mut bytes: usize) -> usize {
 /// A decoded write. The payloads of its entries are borrowed from the frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DecodedWrite<'a> {
-    Ballot(Ballot),
+    HardState(HardState),
     Append(Vec<RawEntry<'a>>),
     Purge(SnapshotMeta),
     Reset(SnapshotMeta),
@@ -337,7 +341,7 @@ pub(super) fn decode_payload(payload: &[u8]) -> Result<Vec<DecodedWrite<'_>>, &'
     let mut writes = Vec::new();
     while !reader.rest.is_empty() {
         writes.push(match reader.u8()? {
-            BALLOT => DecodedWrite::Ballot(read_ballot(&mut reader)?),
+            HARD_STATE => DecodedWrite::HardState(read_hard_state(&mut reader)?),
             APPEND => {
                 let count = reader.u32()? as usize;
                 let mut entries =
@@ -355,11 +359,11 @@ pub(super) fn decode_payload(payload: &[u8]) -> Result<Vec<DecodedWrite<'_>>, &'
     Ok(writes)
 }
 
-pub(super) fn read_ballot(reader: &mut Reader<'_>) -> Result<Ballot, &'static str> {
+pub(super) fn read_hard_state(reader: &mut Reader<'_>) -> Result<HardState, &'static str> {
     let term = reader.term()?;
     let voted = reader.u8()? != 0;
     let vote = Some(NodeId(reader.u64()?)).filter(|_| voted);
-    Ok(Ballot { term, vote })
+    Ok(HardState { term, vote })
 }
 
 fn read_entry<'a>(reader: &mut Reader<'a>) -> Result<RawEntry<'a>, &'static str> {
@@ -392,7 +396,7 @@ mod tests {
     fn a_small_group_is_one_frame_and_a_large_one_is_split_between_entries() {
         // In a frame, an entry has 23 bytes more than its payload.
         let entries = vec![entry(1, 27), entry(2, 27), entry(3, 127), entry(4, 27)];
-        let group = [LogWrite::Ballot(Ballot::default()), LogWrite::Append(entries.clone())];
+        let group = [LogWrite::HardState(HardState::default()), LogWrite::Append(entries.clone())];
         assert_eq!(split_into_frames(&group, 1_000).len(), 1);
         let frames = split_into_frames(&group, 100);
         let appended: Vec<_> = frames

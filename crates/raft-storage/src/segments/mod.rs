@@ -16,7 +16,7 @@
 //!
 //! A start cuts off the last frame if it is incomplete and nothing shows that it was synced. A
 //! later frame, marker or segment would show it, and so would its number in `progress`. All other
-//! damage is refused, with an error that names the file, the byte and the affected entry.
+//! damage is rejected, with an error that names the file, the byte and the affected entry.
 //!
 //! Neither the marker nor `progress` is synced. So in one case a start cuts off a frame that was
 //! synced: the power fails before the system has written either of them, and the last frame is
@@ -28,13 +28,13 @@
 //! like a frame. Space is never reused: there are zeros after the end, and a start that cuts
 //! something off writes zeros there before the first append.
 //!
-//! **Removing segments.** The header of a segment repeats the ballot (the term and the vote) and
+//! **Removing segments.** The header of a segment repeats the hard state (the term and the vote) and
 //! the base of the log (the position before its first entry). So a segment is removed as soon as it
 //! has no entry of the log, the oldest one first. Each removal is synced before the next. The space
 //! is freed gradually ([`Files::remove_gradually`]), since freeing much in one step would delay the
 //! syncs of the log.
 //!
-//! After a failed write the store refuses all further writes. Golden bytes in the tests pin the
+//! After a failed write the store rejects all further writes. Golden bytes in the tests pin the
 //! format, and `docs/storage-format.md` describes it.
 
 mod frame;
@@ -48,7 +48,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{Ballot, Index, LogSummary, NodeId, SnapshotMeta};
+use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta};
 
 use self::frame::{
     FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, SECTOR, WritePart, split_into_frames,
@@ -57,9 +57,9 @@ use self::progress::{Progress, ProgressFile};
 use self::reader::{Location, SharedIndex};
 use self::recovery::Recovered;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
+use crate::directory::{self, DirectoryId};
 use crate::error::StorageError;
 use crate::files::{Files, Lock};
-use crate::folder::{self, FolderId};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::random::Random;
 
@@ -73,7 +73,7 @@ pub struct SegmentsConfig {
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The ids of the folder and of the segments are derived
+    /// A new random number at each start. The ids of the directory and of the segments are derived
     /// from it.
     pub seed: u64,
     /// The length of a segment, in bytes. A segment is longer if a single group needs it.
@@ -112,7 +112,7 @@ pub struct SegmentLog {
     segment_bytes: u64,
     random: Random,
     recovered: RecoveredLog,
-    ballot: Ballot,
+    hard_state: HardState,
     log: LogSummary,
     index: SharedIndex,
     /// All segments, in order. The last one is written to.
@@ -133,27 +133,27 @@ pub struct SegmentLog {
 }
 
 impl SegmentLog {
-    /// Opens the log in a folder, or creates it there. An incomplete last group is cut off if
+    /// Opens the log in a directory, or creates it there. An incomplete last group is cut off if
     /// nothing shows that it was synced. What is found is durable on return.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] if the folder is in use, belongs to another node or cluster, or
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, or
     /// has another format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if data that
     /// may have been synced is missing or damaged. Otherwise if an I/O operation fails.
     pub fn open(files: Arc<dyn Files>, config: SegmentsConfig) -> Result<SegmentLog, StorageError> {
-        let lock = folder::lock(&*files)?;
+        let lock = directory::lock(&*files)?;
         let mut random = Random::new(config.seed);
-        let storage_id = match FolderId::read(&*files)? {
+        let storage_id = match DirectoryId::read(&*files)? {
             Some(id) => {
                 id.check(&*files, config.node, config.cluster)?;
                 id.storage_id
             }
-            None => create_folder(&*files, &config, &mut random)?,
+            None => create_dir(&*files, &config, &mut random)?,
         };
         let mut progress = ProgressFile::open(&*files, storage_id)?;
         let Progress { synced, committed } = progress.current();
-        let Recovered { ballot, log, index, segments, end, chain, has_marker, cut_off_bytes } =
+        let Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
             recovery::recover(&*files, storage_id, synced)?;
         progress.raise(&*files, Progress { synced: chain.next_seq - 1, committed })?;
         let committed = committed.clamp(log.base().index, log.last().index);
@@ -163,8 +163,8 @@ impl SegmentLog {
             storage_id,
             segment_bytes: config.segment_bytes,
             random,
-            recovered: RecoveredLog { ballot, log: log.clone(), committed, cut_off_bytes },
-            ballot,
+            recovered: RecoveredLog { hard_state, log: log.clone(), committed, cut_off_bytes },
+            hard_state,
             log,
             index: SharedIndex::new(index),
             segments,
@@ -182,18 +182,18 @@ impl SegmentLog {
         Ok(store)
     }
 
-    /// The random id of the folder, chosen when it was created.
+    /// The random id of the directory, chosen when it was created.
     pub fn storage_id(&self) -> u64 {
         self.storage_id
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are refused.
+    /// Runs a step that changes the disk. After an error, all later steps are rejected.
     fn guarded(
         &mut self,
         step: impl FnOnce(&mut SegmentLog) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         if self.failed {
-            return Err(StorageError::refused_after_error(self.files.describe("")));
+            return Err(StorageError::rejected_after_error(self.files.describe("")));
         }
         let done = step(self);
         self.failed = done.is_err();
@@ -288,10 +288,10 @@ impl SegmentLog {
         FrameHeader { segment, seq: durable, durable, previous: self.chain.previous }
     }
 
-    /// Updates the summary of the log, or refuses a write that does not fit.
+    /// Updates the summary of the log, or rejects a write that does not fit.
     fn perform(&mut self, part: &WritePart<'_>) -> Result<(), StorageError> {
         match part {
-            WritePart::Ballot(ballot) => self.ballot = **ballot,
+            WritePart::HardState(hard_state) => self.hard_state = **hard_state,
             WritePart::Append([]) => {
                 return Err(self.invalid_input("an append without entries".to_owned()));
             }
@@ -326,7 +326,7 @@ impl SegmentLog {
                     let location = Location { segment, offset, write_index };
                     index.append(first.index, last.index, location);
                 }
-                WritePart::Append([]) | WritePart::Ballot(_) => {}
+                WritePart::Append([]) | WritePart::HardState(_) => {}
                 WritePart::Purge(meta) => index.purge(meta.position.index),
                 WritePart::Reset(meta) => index.reset(meta.position.index),
             }
@@ -341,7 +341,7 @@ impl SegmentLog {
             name: SegmentName { first_seq: self.chain.next_seq, id: self.random.next() },
             length: 0,
             previous: self.chain.previous,
-            ballot: self.ballot,
+            hard_state: self.hard_state,
             last: self.log.last(),
             base: self.log.meta_at(base).expect("a log knows its base"),
         };
@@ -369,7 +369,7 @@ impl SegmentLog {
         for segment in self.segments.drain(..count) {
             let failed = |error| StorageError::io("remove", segment.path.clone(), error);
             self.files.remove_gradually(&segment.name.file_name(), segment.file).map_err(failed)?;
-            self.files.sync_folder("").map_err(failed)?;
+            self.files.sync_dir("").map_err(failed)?;
         }
         Ok(())
     }
@@ -414,9 +414,9 @@ impl LogStore for SegmentLog {
     }
 }
 
-/// Creates a log in a folder without an identity, and returns its storage id. The identity is
+/// Creates a log in a directory without an identity, and returns its storage id. The identity is
 /// written last. What a crash leaves before that is removed by the next attempt.
-fn create_folder(
+fn create_dir(
     files: &dyn Files,
     config: &SegmentsConfig,
     random: &mut Random,
@@ -424,12 +424,12 @@ fn create_folder(
     for name in recovery::list(files)? {
         let segment = SegmentFile::open(files, name)?;
         if name.first_seq != FIRST_SEQ || !recovery::has_no_frames(&segment)? {
-            let what = "it holds a log, but the folder's identity is gone".to_owned();
+            let what = "it holds a log, but the directory's identity is gone".to_owned();
             return Err(segment.corrupt(0, None, what));
         }
         let failed = |error| StorageError::io("remove", segment.path.clone(), error);
         files.remove(&name.file_name()).map_err(failed)?;
-        files.sync_folder("").map_err(failed)?;
+        files.sync_dir("").map_err(failed)?;
     }
     let storage_id = random.next();
     let mut header = SegmentHeader {
@@ -437,13 +437,13 @@ fn create_folder(
         name: SegmentName { first_seq: FIRST_SEQ, id: random.next() },
         length: 0,
         previous: 0,
-        ballot: Ballot::default(),
+        hard_state: HardState::default(),
         last: config.bootstrap.position,
         base: config.bootstrap.clone(),
     };
     header.length = config.segment_bytes.max(header.encode().len() as u64).next_multiple_of(SECTOR);
     create_segment(files, &header)?;
-    FolderId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
+    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
 }
 
@@ -456,6 +456,6 @@ fn create_segment(files: &dyn Files, header: &SegmentHeader) -> Result<SegmentFi
     file.preallocate(header.length).map_err(|error| failed("preallocate", error))?;
     file.write_at(0, &header.encode()).map_err(|error| failed("write", error))?;
     file.sync().map_err(|error| failed("sync", error))?;
-    files.sync_folder("").map_err(|error| failed("sync the folder of", error))?;
+    files.sync_dir("").map_err(|error| failed("sync the directory of", error))?;
     Ok(SegmentFile { name: header.name, file, path, length: header.length })
 }

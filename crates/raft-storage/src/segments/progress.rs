@@ -5,7 +5,7 @@
 //! ```
 //!
 //! `synced` is the number of a frame, `committed` an index. The checksum is the CRC-32C of the
-//! storage id of the folder and these two numbers. All numbers are little-endian. The file is
+//! storage id of the directory and these two numbers. All numbers are little-endian. The file is
 //! written after the sync that it records, and is never synced itself. So after a crash it may have
 //! an older content, which is still true. If its checksum does not match, it is ignored.
 //!
@@ -40,7 +40,7 @@ pub(super) struct Progress {
 }
 
 impl ProgressFile {
-    /// Opens the file of a folder, if it exists. A damaged or incomplete file counts as empty.
+    /// Opens the file of a directory, if it exists. A damaged or incomplete file counts as empty.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ mod tests {
         let files = files.restart(Outage::Kill);
         assert_eq!(ProgressFile::open(&files, 7).unwrap().current(), progress(9, 4));
         let found = ProgressFile::open(&files, 8).unwrap().current();
-        assert_eq!(found, progress(0, 0), "the file of another folder is ignored");
+        assert_eq!(found, progress(0, 0), "the file of another directory is ignored");
         files.damage(FILE_NAME, 2, b"x").unwrap();
         assert_eq!(ProgressFile::open(&files, 7).unwrap().current(), progress(0, 0));
         files.damage(FILE_NAME, 19, b"longer").unwrap();

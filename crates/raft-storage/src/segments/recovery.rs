@@ -3,7 +3,7 @@
 //! A frame is written only after the previous one was synced. So only the very last frame can be
 //! incomplete. It is cut off if nothing shows that it was synced: no later frame or marker, no
 //! later segment (which is created only after that sync), and no record of the sync in the file
-//! [`progress`](super::progress). All other damage is refused, since the missing data may have been
+//! [`progress`](super::progress). All other damage is rejected, since the missing data may have been
 //! acknowledged.
 //!
 //! An idle marker is a frame without writes. It is written when there is nothing to do, and shows
@@ -11,8 +11,8 @@
 //!
 //! ```text
 //!   [frame 1][frame 2][fra▒▒▒▒]000000      cut off: frame 3 was never acknowledged
-//!   [frame 1][fr▒▒▒ 2][frame 3]000000      refused: frame 3 shows that 2 was synced
-//!   [frame 1][fr▒▒▒ 2][marker 2]00000      refused: the marker shows it too
+//!   [frame 1][fr▒▒▒ 2][frame 3]000000      rejected: frame 3 shows that 2 was synced
+//!   [frame 1][fr▒▒▒ 2][marker 2]00000      rejected: the marker shows it too
 //!   [frame 1][frame 2][▒▒▒▒▒▒]0000000      complete: the marker, or frame 3, is cut off
 //! ```
 //!
@@ -22,7 +22,8 @@
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, BrokenLog, Entry, EntryKind, Index, LogSizes, LogSummary, Position, SnapshotMeta, Term,
+    BrokenLog, Entry, EntryKind, HardState, Index, LogSizes, LogSummary, Position, SnapshotMeta,
+    Term,
 };
 
 use super::frame::{DecodedWrite, RawEntry, SECTOR, decode_payload};
@@ -36,7 +37,7 @@ const ZEROS: usize = 256 * 1024;
 
 /// The log that was found. It is durable.
 pub(super) struct Recovered {
-    pub(super) ballot: Ballot,
+    pub(super) hard_state: HardState,
     pub(super) log: LogSummary,
     pub(super) index: LogIndex,
     /// All segments, in order. The last one is written to.
@@ -98,7 +99,7 @@ pub(super) fn recover(
         );
         return Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what));
     }
-    let ballot = replay.ballot;
+    let hard_state = replay.hard_state;
     let (log, index) = replay.finish().map_err(|broken| match broken {
         BrokenLog::UnknownKind(_) => StorageError::BrokenLog { file: files.describe(""), broken },
         _ => oldest.corrupt(0, None, format!("{broken}; a segment is missing")),
@@ -107,10 +108,10 @@ pub(super) fn recover(
     let (end, has_marker) = (end.offset, end.has_marker);
     remove_unfinished(files, unfinished)?;
     let cut_off_bytes = cut_off.map_or(0, |(from, to)| to - from);
-    Ok(Recovered { ballot, log, index, segments, end, chain, has_marker, cut_off_bytes })
+    Ok(Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes })
 }
 
-/// The segments of a folder, in order.
+/// The segments of a directory, in order.
 pub(super) fn list(files: &dyn Files) -> Result<Vec<SegmentName>, StorageError> {
     let names =
         files.list("").map_err(|error| StorageError::io("list", files.describe(""), error))?;
@@ -183,7 +184,7 @@ fn check_next_segment(
     Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what))
 }
 
-/// Refuses the log if a frame follows the damage, since that shows that the damaged one was synced.
+/// Rejects the log if a frame follows the damage, since that shows that the damaged one was synced.
 /// Otherwise returns the range to overwrite with zeros.
 fn check_rest(
     segment: &SegmentFile,
@@ -234,7 +235,7 @@ fn write_again(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), St
     segment.file.write_at(offset, &bytes).map_err(failed)
 }
 
-/// Removes the segment whose creation did not finish. The folder is synced in any case, since the
+/// Removes the segment whose creation did not finish. The directory is synced in any case, since the
 /// previous process may have been killed before it did that.
 fn remove_unfinished(
     files: &dyn Files,
@@ -246,7 +247,7 @@ fn remove_unfinished(
             .remove(&file)
             .map_err(|error| StorageError::io("remove", files.describe(&file), error))?;
     }
-    files.sync_folder("").map_err(|error| StorageError::io("sync", files.describe(""), error))
+    files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))
 }
 
 fn no_segments(files: &dyn Files) -> StorageError {
@@ -254,7 +255,7 @@ fn no_segments(files: &dyn Files) -> StorageError {
         file: files.describe(""),
         offset: 0,
         index: Some(Index::ZERO),
-        what: "the folder has an identity, but all segments are gone".to_owned(),
+        what: "the directory has an identity, but all segments are gone".to_owned(),
         advice: StorageError::REPLACE_MEMBER,
     }
 }
@@ -265,7 +266,7 @@ fn no_segments(files: &dyn Files) -> StorageError {
 /// replaced. So the entries are only collected, and [`Replay::finish`] checks that they form a log,
 /// when the base is known.
 pub(super) struct Replay {
-    pub(super) ballot: Ballot,
+    pub(super) hard_state: HardState,
     pub(super) index: LogIndex,
     /// The position before the first entry of the log, and the membership there.
     base: SnapshotMeta,
@@ -286,7 +287,7 @@ impl Replay {
         let mut index = LogIndex::default();
         index.reset(header.last.index);
         Replay {
-            ballot: header.ballot,
+            hard_state: header.hard_state,
             index,
             base: header.base.clone(),
             last: header.last,
@@ -304,7 +305,7 @@ impl Replay {
 
     /// Whether the header of a later segment agrees with the frames before it.
     pub(super) fn matches(&self, header: &SegmentHeader) -> bool {
-        (header.ballot, header.last, &header.base) == (self.ballot, self.last, &self.base)
+        (header.hard_state, header.last, &header.base) == (self.hard_state, self.last, &self.base)
     }
 
     /// Performs the writes of a frame.
@@ -315,7 +316,7 @@ impl Replay {
     ) -> Result<(), BrokenLog> {
         for (write_index, write) in writes.iter().enumerate() {
             match write {
-                DecodedWrite::Ballot(ballot) => self.ballot = *ballot,
+                DecodedWrite::HardState(hard_state) => self.hard_state = *hard_state,
                 DecodedWrite::Append(entries) => {
                     self.append(entries, Location { write_index, ..location })?
                 }

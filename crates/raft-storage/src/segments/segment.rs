@@ -6,7 +6,7 @@
 //!   0                 each at a multiple of 512
 //! ```
 //!
-//! The header repeats what older segments say and is still valid: the ballot (the term and the
+//! The header repeats what older segments say and is still valid: the hard state (the term and the
 //! vote), and the base of the log (the position before its first entry). So the older segments can
 //! be removed. All numbers little-endian:
 //!
@@ -14,12 +14,12 @@
 //!    0  magic      8 bytes  "BALSASEG"
 //!    8  format     u32      1
 //!   12  size       u32      of the header, checksum included, without the zeros after it
-//!   16  storage    u64      the id of the folder
+//!   16  storage    u64      the id of the directory
 //!   24  segment    u64      the random id of the segment; also in the file name
 //!   32  first seq  u64      the number of its first frame; also in the file name
 //!   40  length     u64      of the file
 //!   48  previous   u32      the checksum of the last frame of the previous segment
-//!   52  ballot              term u64, has-vote u8, vote u64
+//!   52  hard state              term u64, has-vote u8, vote u64
 //!   69  last                term u64, index u64: the last position of the log
 //!   85  base                term u64, index u64, membership format u8, length u32, membership
 //!    n  checksum   u32      CRC-32C of everything before
@@ -32,10 +32,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BufMut;
-use raft_core::{Ballot, Index, Position, SnapshotMeta};
+use raft_core::{HardState, Index, Position, SnapshotMeta};
 
-use super::frame::{self, Frame, SECTOR, Slot, read_ballot};
-use crate::encoding::{Reader, put_ballot, put_meta, put_position};
+use super::frame::{self, Frame, SECTOR, Slot, read_hard_state};
+use crate::encoding::{Reader, put_hard_state, put_meta, put_position};
 use crate::error::StorageError;
 use crate::files::{File, Files};
 
@@ -70,7 +70,7 @@ pub(super) struct SegmentHeader {
     pub(super) name: SegmentName,
     pub(super) length: u64,
     pub(super) previous: u32,
-    pub(super) ballot: Ballot,
+    pub(super) hard_state: HardState,
     pub(super) last: Position,
     pub(super) base: SnapshotMeta,
 }
@@ -79,7 +79,7 @@ impl SegmentHeader {
     /// The encoded header, with the zeros after it.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; FIXED_BYTES];
-        put_ballot(&mut out, &self.ballot);
+        put_hard_state(&mut out, &self.hard_state);
         put_position(&mut out, &self.last);
         put_meta(&mut out, &self.base);
         let size = out.len() + 4;
@@ -122,7 +122,7 @@ impl SegmentHeader {
             name: SegmentName { first_seq, id },
             length: reader.u64()?,
             previous: reader.u32()?,
-            ballot: read_ballot(&mut reader)?,
+            hard_state: read_hard_state(&mut reader)?,
             last: reader.position()?,
             base: reader.meta()?,
         };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Entry, EntryKind, Incarnation, Index, Membership, NodeId, Position, RequestId,
+    Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Position, RequestId,
     SnapshotMeta, Term,
 };
 
@@ -47,7 +47,9 @@ fn open(files: &SimFiles, seed: u64) -> Result<SegmentLog, StorageError> {
 fn written(entries: u64, has_marker: bool) -> SimFiles {
     let files = SimFiles::new(1);
     let mut store = open(&files, 1).unwrap();
-    store.write(&[LogWrite::Ballot(Ballot { term: Term(1), vote: Some(NodeId(1)) })]).unwrap();
+    store
+        .write(&[LogWrite::HardState(HardState { term: Term(1), vote: Some(NodeId(1)) })])
+        .unwrap();
     for first in (1..=entries).step_by(GROUP as usize) {
         let last = entries.min(first + GROUP - 1);
         store.write(&[LogWrite::Append((first..=last).map(entry).collect())]).unwrap();
@@ -66,13 +68,13 @@ fn segments(files: &SimFiles) -> Vec<String> {
 }
 
 /// Damages each part of `step` bytes of every file, one at a time, and opens the log. Returns how
-/// often it was complete, shorter by the last group, and refused.
+/// often it was complete, shorter by the last group, and rejected.
 fn damage_everywhere(
     files: &SimFiles,
     step: u64,
     damaged: impl Fn(&[u8]) -> Vec<u8>,
 ) -> (u64, u64, u64) {
-    let (mut whole, mut shorter, mut refused) = (0, 0, 0);
+    let (mut whole, mut shorter, mut rejected) = (0, 0, 0);
     for name in files.list("").unwrap() {
         let contents = files.contents(&name).unwrap();
         for (at, old) in (0..).step_by(step as usize).zip(contents.chunks(step as usize)) {
@@ -84,11 +86,11 @@ fn damage_everywhere(
             copy.damage(&name, at, &new).unwrap();
             let context = format!("byte {at} of {name}");
             let Ok(store) = open(&copy, 2) else {
-                refused += 1;
+                rejected += 1;
                 continue;
             };
             let found = store.recovered();
-            assert_eq!(found.ballot.term, Term(1), "{context}: the ballot");
+            assert_eq!(found.hard_state.term, Term(1), "{context}: the hard state");
             match found.log.last().index.0 {
                 ENTRIES => whole += 1,
                 last if last == ENTRIES - GROUP => {
@@ -106,7 +108,7 @@ fn damage_everywhere(
             }
         }
     }
-    (whole, shorter, refused)
+    (whole, shorter, rejected)
 }
 
 fn flipped(old: &[u8]) -> Vec<u8> {
@@ -122,9 +124,9 @@ fn a_log_with_a_marker_is_never_shorter_after_damage() {
     let files = written(ENTRIES, true);
     assert!(segments(&files).len() > 2, "the log has several segments");
     for (step, damaged) in [(1, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
-        let (whole, shorter, refused) = damage_everywhere(&files, step, damaged);
+        let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
         assert_eq!(shorter, 0, "the marker shows that the last group was synced");
-        assert!(whole > 0 && refused > 100, "whole {whole}, refused {refused}");
+        assert!(whole > 0 && rejected > 100, "whole {whole}, rejected {rejected}");
     }
 }
 
@@ -133,9 +135,9 @@ fn a_log_without_an_intact_marker_is_never_shorter_after_damage() {
     for has_marker in [true, false] {
         let files = written(ENTRIES, has_marker);
         for (step, damaged) in [(SECTOR, flipped as fn(&[u8]) -> Vec<u8>), (BLOCK, zeroed)] {
-            let (whole, shorter, refused) = damage_everywhere(&files, step, damaged);
+            let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
             assert_eq!(shorter, 0, "another file shows that the last group was synced");
-            assert!(whole > 0 && refused > 10, "whole {whole}, refused {refused}");
+            assert!(whole > 0 && rejected > 10, "whole {whole}, rejected {rejected}");
         }
     }
 }
@@ -146,10 +148,10 @@ fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most() {
     let files = written(ENTRIES, false);
     files.remove("progress").unwrap();
     for (step, damaged) in [(1, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
-        let (whole, shorter, refused) = damage_everywhere(&files, step, damaged);
+        let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
         let parts_of_frame = SECTOR / step;
         assert!((1..=parts_of_frame).contains(&shorter), "only within the last frame: {shorter}");
-        assert!(whole + refused > 100, "whole {whole}, refused {refused}");
+        assert!(whole + rejected > 100, "whole {whole}, rejected {rejected}");
     }
 }
 
@@ -157,7 +159,7 @@ fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most() {
 fn an_error_names_file_byte_entry_and_advice() {
     let files = written(20, true);
     let name = &segments(&files)[0];
-    // The header, then the ballot's frame, then entries 1 to 10.
+    // The header, then the hard state's frame, then entries 1 to 10.
     let offset = 2 * SECTOR + 60;
     files.damage(name, offset, b"bad").unwrap();
     let error = open(&files, 2).err().expect("it is damaged").to_string();
@@ -178,7 +180,7 @@ fn a_removed_segment_is_noticed() {
 }
 
 #[test]
-fn a_folder_that_lost_its_identity_is_not_taken_for_a_new_one() {
+fn a_directory_that_lost_its_identity_is_not_taken_for_a_new_one() {
     for entries in [0, 5] {
         let files = written(entries, true);
         files.remove("identity").unwrap();
@@ -221,8 +223,8 @@ fn with_a_fresh_segment(files: &SimFiles, term: u64) -> SimFiles {
     let count = segments(files).len();
     for index in ENTRIES + 1.. {
         let before = files.fork();
-        let ballot = LogWrite::Ballot(Ballot { term: Term(term), vote: None });
-        store.write(&[ballot, LogWrite::Append(vec![entry(index)])]).unwrap();
+        let hard_state = LogWrite::HardState(HardState { term: Term(term), vote: None });
+        store.write(&[hard_state, LogWrite::Append(vec![entry(index)])]).unwrap();
         if segments(files).len() > count {
             let name = segments(files)[count].clone();
             let header = files.contents(&name).unwrap()[..SECTOR as usize].to_vec();
@@ -251,37 +253,37 @@ fn a_later_segment_proves_that_the_frames_before_it_were_synced() {
 }
 
 #[test]
-fn a_segment_of_another_log_is_refused() {
+fn a_segment_of_another_log_is_rejected() {
     let start = written(ENTRIES, false);
     let one = with_a_fresh_segment(&start.fork(), 5);
     let other = with_a_fresh_segment(&start.fork(), 6);
     let name = segments(&one).pop().unwrap();
     assert_eq!(segments(&other).pop(), Some(name.clone()), "the names are the same");
     one.damage(&name, 0, &other.contents(&name).unwrap()).unwrap();
-    assert!(open(&one, 2).is_err(), "its ballot differs from that of the frames before it");
+    assert!(open(&one, 2).is_err(), "its hard state differs from that of the frames before it");
 }
 
 #[test]
-fn a_folder_of_another_node_or_in_use_is_refused() {
+fn a_directory_of_another_node_or_in_use_is_rejected() {
     let files = written(5, true);
-    let refused = |node, cluster| {
+    let rejected = |node, cluster| {
         let config = SegmentsConfig::new(NodeId(node), cluster, 3, bootstrap());
         match SegmentLog::open(Arc::new(files.clone()), config) {
-            Err(StorageError::Refused { folder, why }) => format!("{folder} {why}"),
+            Err(StorageError::Rejected { directory, why }) => format!("{directory} {why}"),
             Err(error) => panic!("{error}"),
             Ok(_) => String::new(),
         }
     };
-    assert!(refused(2, 7).contains("node 1,"), "another node's");
-    assert!(refused(1, 8).contains("cluster 7"), "another cluster's");
+    assert!(rejected(2, 7).contains("node 1,"), "another node's");
+    assert!(rejected(1, 8).contains("cluster 7"), "another cluster's");
     let open = open(&files, 2).unwrap();
-    assert!(refused(1, 7).contains("another process"), "in use");
+    assert!(rejected(1, 7).contains("another process"), "in use");
     drop(open);
-    assert_eq!(refused(1, 7), "", "it is free again");
+    assert_eq!(rejected(1, 7), "", "it is free again");
 }
 
 #[test]
-fn after_a_full_disk_writes_are_refused_and_nothing_is_lost() {
+fn after_a_full_disk_writes_are_rejected_and_nothing_is_lost() {
     let files = SimFiles::new(5);
     let mut store = open(&files, 1).unwrap();
     files.limit_space(Some(60 * 1024));
@@ -298,7 +300,7 @@ fn after_a_full_disk_writes_are_refused_and_nothing_is_lost() {
 }
 
 #[test]
-fn purging_frees_space_and_keeps_ballot_and_base() {
+fn purging_frees_space_and_keeps_hard_state_and_base() {
     let files = written(ENTRIES, true);
     let mut store = open(&files, 2).unwrap();
     let before = store.size_bytes();
@@ -308,7 +310,7 @@ fn purging_frees_space_and_keeps_ballot_and_base() {
     assert!(segments(&files).len() <= 2);
     drop(store);
     let store = open(&files.restart(Outage::PowerLoss), 3).unwrap();
-    assert_eq!(store.recovered().ballot.vote, Some(NodeId(1)));
+    assert_eq!(store.recovered().hard_state.vote, Some(NodeId(1)));
     assert_eq!(store.recovered().log.base(), meta.position);
     assert_eq!(store.recovered().log.last().index, Index(ENTRIES));
 }
@@ -360,7 +362,7 @@ fn a_group_longer_than_a_segment_gets_a_longer_segment() {
     assert_eq!(read, [long, entry(2), entry(3)]);
 }
 
-/// If this test fails, this version cannot exchange data folders with released versions.
+/// If this test fails, this version cannot exchange data directories with released versions.
 #[test]
 fn the_format_is_pinned() {
     let files = SimFiles::new(1);
@@ -370,7 +372,7 @@ fn the_format_is_pinned() {
     let forwarded = Entry { request: Some(request), ..entry(2) };
     store
         .write(&[
-            LogWrite::Ballot(Ballot { term: Term(1), vote: Some(NodeId(2)) }),
+            LogWrite::HardState(HardState { term: Term(1), vote: Some(NodeId(2)) }),
             LogWrite::Append(vec![entry(1), forwarded]),
             LogWrite::Purge(meta),
         ])

@@ -1,4 +1,4 @@
-//! Writes the folder of a new snapshot.
+//! Writes the directory of a new snapshot.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,11 +17,11 @@ const MAX_NAME_BYTES: usize = 255;
 /// How many bytes are read at a time to compute a checksum.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// A folder that is being written. If it is dropped before [`SnapshotBuilder::close`], it is
+/// A directory that is being written. If it is dropped before [`SnapshotBuilder::close`], it is
 /// removed.
 pub(super) struct SnapshotBuilder {
     registry: Arc<Registry>,
-    pub(super) folder: String,
+    pub(super) directory: String,
     finished: Vec<FileRecord>,
     current: Option<OpenFile>,
     closed: bool,
@@ -37,18 +37,24 @@ struct OpenFile {
 
 impl SnapshotBuilder {
     pub(super) fn new(registry: Arc<Registry>) -> Result<SnapshotBuilder, StorageError> {
-        let folder = registry.new_folder()?;
-        Ok(SnapshotBuilder { registry, folder, finished: Vec::new(), current: None, closed: false })
+        let directory = registry.new_dir()?;
+        Ok(SnapshotBuilder {
+            registry,
+            directory,
+            finished: Vec::new(),
+            current: None,
+            closed: false,
+        })
     }
 
     /// Ends the current file and begins another one.
     pub(super) fn begin(&mut self, name: &str) -> Result<(), StorageError> {
         self.end_file()?;
         if let Some(why) = find_error(name) {
-            return Err(self.refused(name, why));
+            return Err(self.rejected(name, why));
         }
         if self.finished.iter().any(|file| file.name == name) {
-            return Err(self.refused(name, "the snapshot has a file of this name"));
+            return Err(self.rejected(name, "the snapshot has a file of this name"));
         }
         let file = self
             .registry
@@ -62,7 +68,7 @@ impl SnapshotBuilder {
     /// Appends to the current file.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         let Some(current) = &mut self.current else {
-            return Err(self.refused("", "a file must be begun before it is written"));
+            return Err(self.rejected("", "a file must be begun before it is written"));
         };
         if let Err(error) = current.file.write_at(current.length, bytes) {
             let name = current.name.clone();
@@ -88,28 +94,28 @@ impl SnapshotBuilder {
         Ok(())
     }
 
-    /// Adds the files that the state machine has put into the folder itself.
+    /// Adds the files that the state machine has put into the directory itself.
     ///
     /// If a file is a hard link to one of the previous snapshot, its checksum is taken from there.
     /// So a large state need not be read again, and damage since the previous snapshot does not get
     /// a valid checksum.
-    pub(super) fn add_files_in_folder(
+    pub(super) fn add_files_in_directory(
         &mut self,
         previous: Option<&StoredSnapshot>,
     ) -> Result<(), StorageError> {
-        let folder = previous.map(StoredSnapshot::folder).unwrap_or_default();
+        let directory = previous.map(StoredSnapshot::directory).unwrap_or_default();
         let records = previous.iter().flat_map(|previous| &previous.manifest.files);
         let known: BTreeMap<_, _> = records.map(|file| (file.name.as_str(), file)).collect();
-        let listed = self.registry.files.list(&self.folder);
+        let listed = self.registry.files.list(&self.directory);
         for name in listed.map_err(|error| self.failed("list", "", error))? {
             if self.finished.iter().any(|file| file.name == name) {
                 continue;
             }
             if let Some(why) = find_error(&name) {
-                return Err(self.refused(&name, why));
+                return Err(self.rejected(&name, why));
             }
             let is_linked = |_: &&&FileRecord| {
-                let link = format!("{folder}/{name}");
+                let link = format!("{directory}/{name}");
                 self.registry.files.is_same_file(&link, &self.path(&name)).unwrap_or(false)
             };
             let record = match known.get(name.as_str()).filter(is_linked) {
@@ -123,17 +129,17 @@ impl SnapshotBuilder {
         Ok(())
     }
 
-    /// Writes the manifest. Everything is durable on return except the final name of the folder,
+    /// Writes the manifest. Everything is durable on return except the final name of the directory,
     /// which the caller gives it.
     pub(super) fn close(mut self, meta: SnapshotMeta) -> Result<(String, Manifest), StorageError> {
         self.end_file()?;
         if self.finished.is_empty() {
-            return Err(self.refused("", "a snapshot has a file at least"));
+            return Err(self.rejected("", "a snapshot has a file at least"));
         }
         let manifest = Manifest { meta, files: std::mem::take(&mut self.finished) };
         self.write_manifest(&manifest).map_err(|error| self.failed("write", MANIFEST, error))?;
         self.closed = true;
-        Ok((self.folder.clone(), manifest))
+        Ok((self.directory.clone(), manifest))
     }
 
     fn write_manifest(&self, manifest: &Manifest) -> io::Result<()> {
@@ -141,7 +147,7 @@ impl SnapshotBuilder {
         let file = files.create(&self.path(MANIFEST))?;
         file.write_at(0, &manifest.encode())?;
         file.sync()?;
-        files.sync_folder(&self.folder)
+        files.sync_dir(&self.directory)
     }
 
     /// Computes the checksum of a file, and syncs it.
@@ -162,14 +168,14 @@ impl SnapshotBuilder {
     }
 
     fn path(&self, name: &str) -> String {
-        format!("{}/{name}", self.folder)
+        format!("{}/{name}", self.directory)
     }
 
     fn failed(&self, operation: &'static str, name: &str, error: io::Error) -> StorageError {
         StorageError::io(operation, self.registry.files.describe(&self.path(name)), error)
     }
 
-    fn refused(&self, name: &str, why: &str) -> StorageError {
+    fn rejected(&self, name: &str, why: &str) -> StorageError {
         let source = io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?}: {why}"));
         self.failed("write", name, source)
     }
@@ -179,7 +185,7 @@ impl Drop for SnapshotBuilder {
     fn drop(&mut self) {
         if !self.closed {
             // If this fails, the next start removes it.
-            let _ = self.registry.remove(&self.folder);
+            let _ = self.registry.remove(&self.directory);
         }
     }
 }

@@ -41,10 +41,10 @@ pub(super) struct FileRecord {
 }
 
 impl Manifest {
-    /// Reads the manifest of the snapshot in a folder. Checks that all files exist and have the
+    /// Reads the manifest of the snapshot in a directory. Checks that all files exist and have the
     /// recorded length.
-    pub(super) fn read(files: &dyn Files, folder: &str) -> Result<Manifest, StorageError> {
-        let path = format!("{folder}/{MANIFEST}");
+    pub(super) fn read(files: &dyn Files, directory: &str) -> Result<Manifest, StorageError> {
+        let path = format!("{directory}/{MANIFEST}");
         let failed = |error| StorageError::io("read", files.describe(&path), error);
         let file = files.open(&path).map_err(failed)?;
         let mut bytes = vec![0; file.length().map_err(failed)? as usize];
@@ -58,8 +58,8 @@ impl Manifest {
         };
         let manifest = decode(&bytes).map_err(|error| match error {
             ManifestError::Damaged(what) => corrupt(&path, what),
-            ManifestError::Newer(format) => StorageError::Refused {
-                folder: files.describe(folder),
+            ManifestError::Newer(format) => StorageError::Rejected {
+                directory: files.describe(directory),
                 why: format!(
                     "its format is {format} and this version reads up to {FORMAT}; \
                      run the version that wrote it, or a later one"
@@ -67,7 +67,7 @@ impl Manifest {
             },
         })?;
         for record in &manifest.files {
-            let path = format!("{folder}/{}", record.name);
+            let path = format!("{directory}/{}", record.name);
             let failed = |error| StorageError::io("open", files.describe(&path), error);
             let length = files.open(&path).and_then(|file| file.length()).map_err(failed)?;
             if length != record.length {

@@ -1,4 +1,4 @@
-//! Snapshots in folders.
+//! Snapshots in directories.
 //!
 //! ```text
 //!   own-0000000000000007/       a complete snapshot of this node
@@ -9,9 +9,9 @@
 //!   old-own-0000000000000005/   one that is being removed
 //! ```
 //!
-//! A snapshot is valid when its folder has its final name. Before that, the files are synced, the
-//! manifest is written and synced, the folder is synced, and the rename is made durable. Then the
-//! previous snapshot is removed. A start removes all folders but the newest `own-…`.
+//! A snapshot is valid when its directory has its final name. Before that, the files are synced, the
+//! manifest is written and synced, the directory is synced, and the rename is made durable. Then the
+//! previous snapshot is removed. A start removes all directories but the newest `own-…`.
 //!
 //! An open [`SnapshotSource`] keeps its snapshot from being removed.
 
@@ -28,12 +28,12 @@ use raft_core::{NodeId, SnapshotMeta, TransferId};
 
 use self::builder::SnapshotBuilder;
 use self::registry::{Registry, StoredSnapshot, missing};
+use crate::directory;
 use crate::error::StorageError;
 use crate::files::{DiskSpace, File, Files};
-use crate::folder;
 use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 
-/// A [`SnapshotStore`] in a folder; see the [module](self).
+/// A [`SnapshotStore`] in a directory; see the [module](self).
 pub struct FileSnapshots {
     registry: Arc<Registry>,
     /// The space that must stay free on the disk when a snapshot is received, in bytes.
@@ -41,16 +41,16 @@ pub struct FileSnapshots {
 }
 
 impl FileSnapshots {
-    /// Opens the snapshots in a folder. Incomplete snapshots are removed, and so are received ones
+    /// Opens the snapshots in a directory. Incomplete snapshots are removed, and so are received ones
     /// that did not become the newest snapshot of this node.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] if the folder is in use or a snapshot has another format.
+    /// [`StorageError::Rejected`] if the directory is in use or a snapshot has another format.
     /// [`StorageError::Corrupt`] if the newest complete snapshot is damaged. Otherwise if an I/O
     /// operation fails.
     pub fn open(files: Arc<dyn Files>) -> Result<FileSnapshots, StorageError> {
-        let lock = folder::lock(&*files)?;
+        let lock = directory::lock(&*files)?;
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock)?), reserve: 0 })
     }
 
@@ -79,10 +79,10 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
-        let Some(folder) = self.registry.real_path("") else { return Ok(()) };
-        let path = folder.display().to_string();
-        let disk_space =
-            DiskSpace::at(&folder).map_err(|error| StorageError::io("look at", &*path, error))?;
+        let Some(directory) = self.registry.real_path("") else { return Ok(()) };
+        let path = directory.display().to_string();
+        let disk_space = DiskSpace::at(&directory)
+            .map_err(|error| StorageError::io("look at", &*path, error))?;
         if disk_space.free_bytes >= bytes.saturating_add(self.reserve) {
             return Ok(());
         }
@@ -145,15 +145,15 @@ impl SnapshotSink for FileSink {
         self.builder.write(bytes)
     }
 
-    fn folder(&self) -> Option<PathBuf> {
-        self.registry.real_path(&self.builder.folder)
+    fn directory(&self) -> Option<PathBuf> {
+        self.registry.real_path(&self.builder.directory)
     }
 
     fn finish(mut self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError> {
         self.builder.end_file()?;
-        self.builder.add_files_in_folder(self.registry.newest().as_deref())?;
-        let (folder, manifest) = self.builder.close(meta)?;
-        self.registry.add_own(&folder, manifest)
+        self.builder.add_files_in_directory(self.registry.newest().as_deref())?;
+        let (directory, manifest) = self.builder.close(meta)?;
+        self.registry.add_own(&directory, manifest)
     }
 }
 
@@ -230,12 +230,12 @@ impl ChunkSink for FileChunkSink {
             return Err(self.corrupt(file, length, "the stream ended too early"));
         }
         let FileChunkSink { registry, builder, from, id, meta, .. } = *self;
-        let (folder, manifest) = builder.close(meta)?;
-        registry.add_received(from, id, &folder, manifest)
+        let (directory, manifest) = builder.close(meta)?;
+        registry.add_received(from, id, &directory, manifest)
     }
 }
 
-/// Reads a snapshot. All its files are opened at the beginning, since the folder may be renamed
+/// Reads a snapshot. All its files are opened at the beginning, since the directory may be renamed
 /// meanwhile.
 struct FileSource {
     stored: Arc<StoredSnapshot>,
@@ -264,9 +264,9 @@ impl FileSource {
         registry: Arc<Registry>,
         stored: Arc<StoredSnapshot>,
     ) -> Result<FileSource, StorageError> {
-        let folder = stored.folder();
+        let directory = stored.directory();
         let open = |name: &str| {
-            let path = format!("{folder}/{name}");
+            let path = format!("{directory}/{name}");
             let failed = |error| StorageError::io("open", registry.files.describe(&path), error);
             registry.files.open(&path).map_err(failed)
         };
@@ -278,7 +278,7 @@ impl FileSource {
     }
 
     fn path(&self, name: &str) -> String {
-        self.registry.0.files.describe(&format!("{}/{name}", self.stored.folder()))
+        self.registry.0.files.describe(&format!("{}/{name}", self.stored.directory()))
     }
 }
 
@@ -322,7 +322,7 @@ impl SnapshotSource for FileSource {
         Ok(Some(chunk))
     }
 
-    fn folder(&self) -> Option<PathBuf> {
-        self.registry.0.real_path(&self.stored.folder())
+    fn directory(&self) -> Option<PathBuf> {
+        self.registry.0.real_path(&self.stored.directory())
     }
 }

@@ -1,4 +1,4 @@
-//! The list of snapshots in the folder, and their removal.
+//! The list of snapshots in the directory, and their removal.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,21 +17,21 @@ const REMOVED: &str = "old-";
 /// A complete snapshot. Its files are not removed as long as a reader holds a reference to it.
 pub(super) struct StoredSnapshot {
     pub(super) manifest: Manifest,
-    /// The name of the folder. It changes when the snapshot is promoted.
-    folder: Mutex<String>,
+    /// The name of the directory. It changes when the snapshot is promoted.
+    directory: Mutex<String>,
 }
 
 impl StoredSnapshot {
-    pub(super) fn folder(&self) -> String {
-        self.folder.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn directory(&self) -> String {
+        self.directory.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_folder(&self, name: String) {
-        *self.folder.lock().unwrap_or_else(PoisonError::into_inner) = name;
+    fn set_dir(&self, name: String) {
+        *self.directory.lock().unwrap_or_else(PoisonError::into_inner) = name;
     }
 }
 
-/// The folder of the store and the snapshots in it, shared by the store, the writers and the
+/// The directory of the store and the snapshots in it, shared by the store, the writers and the
 /// readers.
 pub(super) struct Registry {
     pub(super) files: Arc<dyn Files>,
@@ -41,7 +41,7 @@ pub(super) struct Registry {
 
 #[derive(Default)]
 struct Contents {
-    /// The number of the next folder.
+    /// The number of the next directory.
     next_number: u64,
     /// The own snapshots by index and number. The last one is the newest.
     own: BTreeMap<(u64, u64), Arc<StoredSnapshot>>,
@@ -62,7 +62,7 @@ impl Contents {
 }
 
 impl Registry {
-    /// Reads the snapshots of a folder. Removes incomplete ones, and received ones that did not
+    /// Reads the snapshots of a directory. Removes incomplete ones, and received ones that did not
     /// become the newest.
     pub(super) fn open(
         files: Arc<dyn Files>,
@@ -83,16 +83,14 @@ impl Registry {
                     Err(error) => return Err(error),
                 };
                 let key = (manifest.meta.position.index.0, number);
-                let stored = StoredSnapshot { manifest, folder: Mutex::new(name) };
+                let stored = StoredSnapshot { manifest, directory: Mutex::new(name) };
                 contents.own.insert(key, Arc::new(stored));
             } else if [UNFINISHED, REMOVED, "in-"].iter().any(|prefix| name.starts_with(prefix)) {
-                remove_folder(&*files, &name)?;
+                remove_dir(&*files, &name)?;
             }
         }
-        // The previous process may have renamed a folder without a sync.
-        files
-            .sync_folder("")
-            .map_err(|error| StorageError::io("sync", files.describe(""), error))?;
+        // The previous process may have renamed a directory without a sync.
+        files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))?;
         let newest = contents.own.keys().map(|(_, number)| *number).max();
         let registry = Registry { files, _lock: lock, contents: Mutex::new(contents) };
         for (number, name, error) in damaged {
@@ -115,33 +113,33 @@ impl Registry {
         self.contents().received.get(&(from, id)).cloned()
     }
 
-    /// Creates the folder of a new snapshot.
-    pub(super) fn new_folder(&self) -> Result<String, StorageError> {
+    /// Creates the directory of a new snapshot.
+    pub(super) fn new_dir(&self) -> Result<String, StorageError> {
         let number = self.next_number();
         let name = format!("{UNFINISHED}{number:016x}");
         let failed = |error| StorageError::io("create", self.files.describe(&name), error);
-        self.files.create_folder(&name).map_err(failed)?;
+        self.files.create_dir(&name).map_err(failed)?;
         Ok(name)
     }
 
-    /// Makes a finished folder the newest own snapshot.
-    pub(super) fn add_own(&self, folder: &str, manifest: Manifest) -> Result<(), StorageError> {
-        let stored = StoredSnapshot { manifest, folder: Mutex::new(folder.to_owned()) };
+    /// Makes a finished directory the newest own snapshot.
+    pub(super) fn add_own(&self, directory: &str, manifest: Manifest) -> Result<(), StorageError> {
+        let stored = StoredSnapshot { manifest, directory: Mutex::new(directory.to_owned()) };
         self.make_newest(Arc::new(stored))?;
         self.remove_unused()
     }
 
-    /// Adds a finished folder as a received snapshot.
+    /// Adds a finished directory as a received snapshot.
     pub(super) fn add_received(
         &self,
         from: NodeId,
         id: TransferId,
-        folder: &str,
+        directory: &str,
         manifest: Manifest,
     ) -> Result<(), StorageError> {
-        let name = received_folder(from, id);
-        self.rename(folder, &name)?;
-        let stored = Arc::new(StoredSnapshot { manifest, folder: Mutex::new(name) });
+        let name = received_dir(from, id);
+        self.rename(directory, &name)?;
+        let stored = Arc::new(StoredSnapshot { manifest, directory: Mutex::new(name) });
         self.contents().received.insert((from, id), stored);
         Ok(())
     }
@@ -177,8 +175,8 @@ impl Registry {
     fn make_newest(&self, stored: Arc<StoredSnapshot>) -> Result<(), StorageError> {
         let number = self.next_number();
         let name = format!("{OWN}{number:016x}");
-        self.rename(&stored.folder(), &name)?;
-        stored.set_folder(name);
+        self.rename(&stored.directory(), &name)?;
+        stored.set_dir(name);
         let index = stored.manifest.meta.position.index.0;
         let mut contents = self.contents();
         contents.own.insert((index, number), stored);
@@ -195,23 +193,23 @@ impl Registry {
         contents.replaced = in_use;
         drop(contents);
         for stored in unused {
-            self.remove(&stored.folder())?;
+            self.remove(&stored.directory())?;
         }
         Ok(())
     }
 
-    /// Removes the folder of a snapshot. It is renamed first, durably, so that a crash never leaves
+    /// Removes the directory of a snapshot. It is renamed first, durably, so that a crash never leaves
     /// an incomplete snapshot under a valid name.
-    pub(super) fn remove(&self, folder: &str) -> Result<(), StorageError> {
-        let name = format!("{REMOVED}{folder}");
-        self.rename(folder, &name)?;
-        remove_folder(&*self.files, &name)
+    pub(super) fn remove(&self, directory: &str) -> Result<(), StorageError> {
+        let name = format!("{REMOVED}{directory}");
+        self.rename(directory, &name)?;
+        remove_dir(&*self.files, &name)
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), StorageError> {
         let failed = |error| StorageError::io("rename", self.files.describe(from), error);
         self.files.rename(from, to).map_err(failed)?;
-        self.files.sync_folder("").map_err(failed)
+        self.files.sync_dir("").map_err(failed)
     }
 
     fn next_number(&self) -> u64 {
@@ -229,7 +227,7 @@ pub(super) fn missing(from: NodeId, id: TransferId) -> StorageError {
     StorageError::Missing { what: format!("snapshot {id} of {from:x}") }
 }
 
-fn received_folder(from: NodeId, id: TransferId) -> String {
+fn received_dir(from: NodeId, id: TransferId) -> String {
     format!("in-{:x}-{:x}-{:x}", from.0, id.incarnation.0, id.counter)
 }
 
@@ -237,10 +235,10 @@ fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(prefix)?, 16).ok()
 }
 
-fn remove_folder(files: &dyn Files, folder: &str) -> Result<(), StorageError> {
-    let failed = |error| StorageError::io("remove", files.describe(folder), error);
-    for name in files.list(folder).map_err(failed)? {
-        files.remove(&format!("{folder}/{name}")).map_err(failed)?;
+fn remove_dir(files: &dyn Files, directory: &str) -> Result<(), StorageError> {
+    let failed = |error| StorageError::io("remove", files.describe(directory), error);
+    for name in files.list(directory).map_err(failed)? {
+        files.remove(&format!("{directory}/{name}")).map_err(failed)?;
     }
-    files.remove_folder(folder).map_err(failed)
+    files.remove_dir(directory).map_err(failed)
 }

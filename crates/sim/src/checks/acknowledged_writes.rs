@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_compaction_must_be_reported_with_its_error() {
+    fn a_rejected_compaction_must_be_reported_with_its_error() {
         let mut history = History::of(AcknowledgedWrites::default());
         let compact = Operation::Compact(CompactRequest { revision: 9 });
         let entries = [entry_of(1, compact.clone())];

@@ -87,7 +87,7 @@ impl Invariant for CommitQuorum {
         Err(format!(
             "{} ({}) commits up to {}, but no majority of {} has that entry of the leader's term \
              {} on disk",
-            status.id, status.role, status.commit, status.membership, status.ballot.term
+            status.id, status.role, status.commit, status.membership, status.hard_state.term
         ))
     }
 }
@@ -97,7 +97,7 @@ impl Invariant for CommitQuorum {
 fn possible_positions(known: &Known, status: &Status) -> Vec<Position> {
     let index = status.commit;
     if status.role == RoleName::Leader {
-        return vec![Position { term: status.ballot.term, index }];
+        return vec![Position { term: status.hard_state.term, index }];
     }
     let terms = known.disks.values().filter_map(|disk| disk.log.term_at(index));
     terms.map(|term| Position { term, index }).collect()
@@ -130,9 +130,9 @@ impl CountedCopies {
     fn record_counts(&mut self, status: &Status) -> bool {
         let (term, counted) = self.counted.entry(status.id).or_default();
         let now = || status.peers.iter().map(|peer| (peer.id, peer.matched));
-        let is_new = *term != status.ballot.term || !now().eq(counted.iter().copied());
+        let is_new = *term != status.hard_state.term || !now().eq(counted.iter().copied());
         if is_new {
-            *term = status.ballot.term;
+            *term = status.hard_state.term;
             counted.clear();
             counted.extend(now());
         }
@@ -159,18 +159,21 @@ fn check_own_copy(known: &Known, status: &Status) -> Result<(), String> {
 /// Checks that a peer has the entries that the leader counts on it. A peer in a later term may
 /// have replaced them since.
 fn check_copy_of_peer(known: &Known, status: &Status, peer: &PeerStatus) -> Result<(), String> {
-    let (term, matched) = (status.ballot.term, peer.matched);
+    let (term, matched) = (status.hard_state.term, peer.matched);
     let (Some(theirs), Some(own)) = (known.disks.get(&peer.id), known.disks.get(&status.id)) else {
         return Ok(());
     };
-    if matched == Index::ZERO || theirs.ballot.term > term || has_copy(theirs, own, term, matched) {
+    if matched == Index::ZERO
+        || theirs.hard_state.term > term
+        || has_copy(theirs, own, term, matched)
+    {
         return Ok(());
     }
     Err(format!(
         "{} leads term {term} and counts {matched} on {}, whose disk holds {} and a log up to {}",
         status.id,
         peer.id,
-        theirs.ballot,
+        theirs.hard_state,
         theirs.log.last()
     ))
 }
@@ -182,7 +185,7 @@ fn has_copy(theirs: &Disk, own: &Disk, term: Term, matched: Index) -> bool {
         (Some(one), Some(other)) => one == other,
         (None, _) | (_, None) => true,
     };
-    theirs.ballot.term == term && theirs.log.last().index >= matched && is_same
+    theirs.hard_state.term == term && theirs.log.last().index >= matched && is_same
 }
 
 /// A node without all committed entries cannot be elected. Leader Completeness depends on this.
@@ -228,7 +231,7 @@ fn newly_committed(known: &Known, status: &Status) -> Option<Position> {
         return None;
     }
     let on_disk = known.disks.get(&status.id).and_then(|disk| disk.log.term_at(status.commit));
-    let term = on_disk.unwrap_or(status.ballot.term);
+    let term = on_disk.unwrap_or(status.hard_state.term);
     Some(Position { term, index: status.commit })
 }
 
@@ -238,7 +241,7 @@ fn replaces(known: &Known, node: NodeId, group: &[LogWrite]) -> bool {
     group.iter().any(|write| match write {
         LogWrite::Append(entries) => entries.first().is_some_and(|first| first.index <= last),
         LogWrite::Reset(_) => true,
-        LogWrite::Ballot(_) | LogWrite::Purge(_) => false,
+        LogWrite::HardState(_) | LogWrite::Purge(_) => false,
     })
 }
 

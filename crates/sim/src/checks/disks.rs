@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::safety::ballot_in;
+use raft_core::safety::hard_state_in;
 use raft_core::{Body, Index, NodeId, Term};
 use raft_storage::{LogWrite, RecoveredLog};
 
@@ -17,7 +17,7 @@ use super::{Disk, Fact, Invariant, Known};
 pub fn disk_keeps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
-    let is_found = |disk: &Disk| disk.ballot == found.ballot && disk.log == found.log;
+    let is_found = |disk: &Disk| disk.hard_state == found.hard_state && disk.log == found.log;
     let mut possible = disk.clone();
     if is_found(&possible) {
         return Ok(());
@@ -28,13 +28,13 @@ pub fn disk_keeps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
             return Ok(());
         }
     }
-    let RecoveredLog { ballot, log, .. } = found;
+    let RecoveredLog { hard_state, log, .. } = found;
     Err(format!(
-        "{node} finds {ballot} and a log after {} up to {}; it synced {} and a log after {} up \
+        "{node} finds {hard_state} and a log after {} up to {}; it synced {} and a log after {} up \
          to {}",
         log.base(),
         log.last(),
-        disk.ballot,
+        disk.hard_state,
         disk.log.base(),
         disk.log.last()
     ))
@@ -55,14 +55,14 @@ fn one_by_one(group: &[LogWrite]) -> impl Iterator<Item = LogWrite> {
 pub fn terms_before_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Synced { node, group } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
-    let mut ballot = disk.ballot;
+    let mut hard_state = disk.hard_state;
     for write in *group {
         match write {
-            LogWrite::Ballot(next) => ballot = *next,
+            LogWrite::HardState(next) => hard_state = *next,
             LogWrite::Append(entries) => {
-                if let Some(early) = entries.iter().find(|entry| entry.term > ballot.term) {
+                if let Some(early) = entries.iter().find(|entry| entry.term > hard_state.term) {
                     return Err(format!(
-                        "{node} has entry {} on its disk, but only {ballot}",
+                        "{node} has entry {} on its disk, but only {hard_state}",
                         early.position()
                     ));
                 }
@@ -80,18 +80,18 @@ pub fn durable_promises(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Some(disk) = known.disks.get(&message.from) else {
         return Err(format!("{message} comes from a node that never started"));
     };
-    let Disk { ballot, log, .. } = disk;
-    let is_durable = match (ballot_in(message), acknowledged(&message.body)) {
-        // A disk in a later term has held the promised ballot.
-        (Some(promised), _) => *ballot == promised || ballot.term > promised.term,
-        (None, Some(matched)) => ballot.term >= message.term && log.last().index >= matched,
+    let Disk { hard_state, log, .. } = disk;
+    let is_durable = match (hard_state_in(message), acknowledged(&message.body)) {
+        // A disk in a later term has held the promised hard state.
+        (Some(promised), _) => *hard_state == promised || hard_state.term > promised.term,
+        (None, Some(matched)) => hard_state.term >= message.term && log.last().index >= matched,
         (None, None) => true,
     };
     if is_durable {
         return Ok(());
     }
     let last = log.last();
-    Err(format!("{message}, while the sender's disk holds {ballot} and a log up to {last}"))
+    Err(format!("{message}, while the sender's disk holds {hard_state} and a log up to {last}"))
 }
 
 /// The index up to which a message acknowledges the log.
@@ -136,11 +136,11 @@ impl KeptPromises {
     /// Checks that a group of writes removes nothing that was acknowledged in the same term.
     fn check_group(&self, node: NodeId, disk: &Disk, group: &[LogWrite]) -> Result<(), String> {
         let Some(&(term, matched)) = self.acknowledged.get(&node) else { return Ok(()) };
-        let mut current_term = disk.ballot.term;
+        let mut current_term = disk.hard_state.term;
         for write in group {
             let lost_from = match write {
-                LogWrite::Ballot(ballot) => {
-                    current_term = ballot.term;
+                LogWrite::HardState(hard_state) => {
+                    current_term = hard_state.term;
                     None
                 }
                 LogWrite::Append(entries) => entries.first().and_then(|first| {
@@ -175,10 +175,10 @@ mod tests {
 
     fn found(writes: &[LogWrite]) -> RecoveredLog {
         let fresh = fresh();
-        let mut disk = Disk { ballot: fresh.ballot, log: fresh.log, in_flight: Vec::new() };
+        let mut disk = Disk { hard_state: fresh.hard_state, log: fresh.log, in_flight: Vec::new() };
         writes.iter().for_each(|write| disk.write(write).expect("the writes fit"));
         let committed = disk.log.base().index;
-        RecoveredLog { ballot: disk.ballot, log: disk.log, committed, cut_off_bytes: 0 }
+        RecoveredLog { hard_state: disk.hard_state, log: disk.log, committed, cut_off_bytes: 0 }
     }
 
     #[test]

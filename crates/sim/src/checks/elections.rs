@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_core::safety::{Leaders, Votes, ballot_in};
+use raft_core::safety::{Leaders, Votes, hard_state_in};
 use raft_core::{NodeId, RoleName, Term};
 use raft_storage::LogWrite;
 
@@ -30,19 +30,20 @@ pub struct OneVote(Votes);
 impl Invariant for OneVote {
     fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
-            Fact::Sent { message } => {
-                ballot_in(message).map_or(Ok(()), |ballot| self.0.report(message.from, ballot))
-            }
+            Fact::Sent { message } => hard_state_in(message)
+                .map_or(Ok(()), |hard_state| self.0.report(message.from, hard_state)),
             Fact::Synced { node, group } => {
-                let mut last = known.disks.get(&node).map(|disk| disk.ballot).unwrap_or_default();
+                let mut last =
+                    known.disks.get(&node).map(|disk| disk.hard_state).unwrap_or_default();
                 for write in group {
-                    let LogWrite::Ballot(ballot) = write else { continue };
-                    let forgets_vote = last.vote.is_some() && ballot.vote.is_none();
-                    if ballot.term < last.term || (ballot.term == last.term && forgets_vote) {
-                        return Err(format!("{node} goes back from {last} to {ballot}"));
+                    let LogWrite::HardState(hard_state) = write else { continue };
+                    let forgets_vote = last.vote.is_some() && hard_state.vote.is_none();
+                    if hard_state.term < last.term || (hard_state.term == last.term && forgets_vote)
+                    {
+                        return Err(format!("{node} goes back from {last} to {hard_state}"));
                     }
-                    self.0.report(node, *ballot)?;
-                    last = *ballot;
+                    self.0.report(node, *hard_state)?;
+                    last = *hard_state;
                 }
                 Ok(())
             }
@@ -62,15 +63,15 @@ pub struct ElectionQuorum {
 impl Invariant for ElectionQuorum {
     fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
-        let (leader, term) = (status.id, status.ballot.term);
+        let (leader, term) = (status.id, status.hard_state.term);
         if status.role != RoleName::Leader || !self.counted.insert((term, leader)) {
             return Ok(());
         }
         // A voter that is in a later term now may have voted for this leader.
         let supports = |voter: NodeId| {
             known.disks.get(&voter).is_some_and(|disk| {
-                let voted = disk.ballot.term == term && disk.ballot.vote == Some(leader);
-                voted || disk.ballot.term > term
+                let voted = disk.hard_state.term == term && disk.hard_state.vote == Some(leader);
+                voted || disk.hard_state.term > term
             })
         };
         if status.membership.has_quorum(supports) {
@@ -96,13 +97,13 @@ pub fn voteless_leaders(_: &Known, fact: &Fact<'_>) -> Result<(), String> {
     }
     Err(format!(
         "{} still leads term {}, but it has committed entry {}, by which the voters are {}",
-        status.id, status.ballot.term, status.membership_index, status.membership
+        status.id, status.hard_state.term, status.membership_index, status.membership
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Ballot, Body, Index, Position, Round, Status};
+    use raft_core::{Body, HardState, Index, Position, Round, Status};
 
     use super::*;
     use crate::checks::testing::{History, fresh, message, status, vote};
@@ -139,7 +140,7 @@ mod tests {
     #[test]
     fn a_vote_or_term_on_disk_that_goes_back_is_rejected() {
         let mut history = History::of(OneVote::default());
-        let without_vote = |term| LogWrite::Ballot(Ballot { term: Term(term), vote: None });
+        let without_vote = |term| LogWrite::HardState(HardState { term: Term(term), vote: None });
         history.synced(1, &[without_vote(2), vote(2, 3)]);
         history.rejects(&Fact::Synced { node: NodeId(1), group: &[without_vote(2)] });
         history.rejects(&Fact::Synced { node: NodeId(1), group: &[without_vote(1)] });

@@ -8,8 +8,8 @@ use kv_statemachine::watch::{Event, WatchRequest};
 use kv_statemachine::{KvError, Response, StateHash, codec};
 use raft_core::safety::Committed;
 use raft_core::{
-    Ballot, Entry, EntryKind, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta, Status,
-    Term, Time,
+    Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
+    Status, Term, Time,
 };
 use raft_storage::{LogWrite, RecoveredLog};
 
@@ -209,7 +209,7 @@ pub struct Applied {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
     /// The term and the vote.
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// The log.
     pub log: LogSummary,
     /// The group of writes that is not synced yet.
@@ -220,7 +220,7 @@ impl Disk {
     /// Performs a write, if it fits the log.
     pub fn write(&mut self, write: &LogWrite) -> Result<(), String> {
         match write {
-            LogWrite::Ballot(ballot) => self.ballot = *ballot,
+            LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => {
                 for entry in entries {
                     self.log.append(entry).map_err(|broken| broken.to_string())?;
@@ -245,8 +245,11 @@ impl Known {
                 if self.memberships.is_empty() {
                     self.memberships.insert(Index::ZERO, found.log.membership().clone());
                 }
-                let disk =
-                    Disk { ballot: found.ballot, log: found.log.clone(), in_flight: Vec::new() };
+                let disk = Disk {
+                    hard_state: found.hard_state,
+                    log: found.log.clone(),
+                    in_flight: Vec::new(),
+                };
                 self.disks.insert(node, disk);
             }
             Fact::Writing { node, group } => {
@@ -259,7 +262,7 @@ impl Known {
             }
             Fact::Status { status } => {
                 self.commit = self.commit.max(status.commit);
-                self.terms.insert(status.id, status.ballot.term);
+                self.terms.insert(status.id, status.hard_state.term);
             }
             Fact::Applying { node, entries } => {
                 entries.iter().for_each(|entry| self.record_applied(node, entry));

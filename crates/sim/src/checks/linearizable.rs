@@ -42,10 +42,10 @@ pub fn linearizable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
         }
         (Request::LocalRead(_), Outcome::Read(Err(KvError::FutureRevision))) => Ok(()),
         (Request::LocalRead(range), Outcome::Read(Err(error))) => {
-            check_refused(known, range, *error, min_revision)
+            check_rejected(known, range, *error, min_revision)
         }
         (Request::Read(range), Outcome::Read(Err(error))) => {
-            check_refused(known, range, *error, min_revision)
+            check_rejected(known, range, *error, min_revision)
         }
         _ => Ok(()),
     }
@@ -70,7 +70,7 @@ fn check_found(known: &Known, range: &RangeRequest, found: &RangeResponse) -> Re
     ))
 }
 
-fn check_refused(
+fn check_rejected(
     known: &Known,
     range: &RangeRequest,
     error: KvError,
@@ -84,7 +84,7 @@ fn check_refused(
     if justified {
         return Ok(());
     }
-    Err(format!("a read at revision {} was refused: {error}", range.revision))
+    Err(format!("a read at revision {} was rejected: {error}", range.revision))
 }
 
 // The history of each key is linearizable (Herlihy and Wing, 1990). This check uses only the values
@@ -320,8 +320,8 @@ mod tests {
         history.rejects(&completed(1, &read, &answer(3, 2, false, 2)));
         history.rejects(&completed(1, &read, &answer(3, 2, true, 1)));
         history.accepts(&completed(1, &read, &answer(3, 2, false, 1)));
-        let refused = Outcome::Read(Err(KvError::Compacted));
-        history.rejects(&completed(1, &read, &refused));
+        let rejected = Outcome::Read(Err(KvError::Compacted));
+        history.rejects(&completed(1, &read, &rejected));
     }
 
     fn complete(

@@ -80,7 +80,7 @@ impl LeaderAppendOnly {
             self.leaders.remove(&status.id);
             return Ok(());
         }
-        let now = (status.ballot.term, status.last);
+        let now = (status.hard_state.term, status.last);
         match self.leaders.insert(status.id, now) {
             Some((term, before)) if term == now.0 && status.last < before => Err(format!(
                 "{} leads term {term}, and its log shrank from {before} to {}",
@@ -117,7 +117,7 @@ fn check_only_appends(
                     meta.position
                 ));
             }
-            LogWrite::Ballot(_) | LogWrite::Purge(_) => {}
+            LogWrite::HardState(_) | LogWrite::Purge(_) => {}
         }
     }
     Ok(())
@@ -134,7 +134,7 @@ pub struct LeaderCompleteness {
 impl Invariant for LeaderCompleteness {
     fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
-        let (leader, term) = (status.id, status.ballot.term);
+        let (leader, term) = (status.id, status.hard_state.term);
         if status.role != RoleName::Leader || !self.seen.insert((term, leader)) {
             return Ok(());
         }

@@ -211,7 +211,7 @@ impl Checks {
 fn leader_in(fact: &Fact<'_>) -> Option<(Term, NodeId)> {
     match fact {
         Fact::Status { status } if status.role == RoleName::Leader => {
-            Some((status.ballot.term, status.id))
+            Some((status.hard_state.term, status.id))
         }
         Fact::Sent { message } => match message.body {
             Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow => {

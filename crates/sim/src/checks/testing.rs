@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Body, Entry, EntryKind, Index, LogSummary, Membership, Message, NodeId, Position,
+    Body, Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
     RoleName, SnapshotMeta, Status, Term,
 };
 use raft_storage::{LogWrite, RecoveredLog};
@@ -53,7 +53,7 @@ pub fn membership() -> Membership {
 pub fn fresh() -> RecoveredLog {
     let log = LogSummary::new(SnapshotMeta::bootstrap(membership()));
     let committed = log.base().index;
-    RecoveredLog { ballot: Ballot::default(), log, committed, cut_off_bytes: 0 }
+    RecoveredLog { hard_state: HardState::default(), log, committed, cut_off_bytes: 0 }
 }
 
 pub fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
@@ -74,7 +74,7 @@ pub fn change(term: u64, index: u64, membership: &Membership) -> Entry {
 }
 
 pub fn vote(term: u64, whom: u64) -> LogWrite {
-    LogWrite::Ballot(Ballot { term: Term(term), vote: Some(NodeId(whom)) })
+    LogWrite::HardState(HardState { term: Term(term), vote: Some(NodeId(whom)) })
 }
 
 pub fn message(from: u64, to: u64, term: u64, body: Body) -> Message {
@@ -86,7 +86,7 @@ pub fn status(node: u64, role: RoleName, term: u64, commit: u64) -> Status {
     Status {
         id: NodeId(node),
         role,
-        ballot: Ballot { term: Term(term), vote: None },
+        hard_state: HardState { term: Term(term), vote: None },
         leader: None,
         commit: Index(commit),
         applied: Index(0),

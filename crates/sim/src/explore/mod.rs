@@ -31,7 +31,7 @@
 //! Limits:
 //!
 //! - Each scenario has few events of each kind, so a failure that needs more is not found.
-//! - In most scenarios, no voter refuses a vote because it has a leader. Such a refusal has the
+//! - In most scenarios, no voter rejects a vote because it has a leader. Such a rejection has the
 //!   same effect as a lost vote request.
 //! - By default, messages of old terms are dropped: a response if the receiver's disk has a later
 //!   term, since the receiver ignores it, and a request if the sender's disk has a later term too.

@@ -154,7 +154,7 @@ impl Model {
             .nodes
             .iter()
             .take(self.setups.len())
-            .map(|node| self.nodes.get(*node).disk.ballot.term)
+            .map(|node| self.nodes.get(*node).disk.hard_state.term)
             .collect();
         let is_behind = |id: NodeId, term: Term| term < durable[position_of(id)];
         self.drop_where(state, |packet| {

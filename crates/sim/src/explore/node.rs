@@ -17,7 +17,7 @@ use std::hash::Hash;
 use std::rc::Rc;
 
 use raft_core::{
-    Ballot, Config, Delivery, Effect, Effects, Entry, Event, Incarnation, Index, LogSummary,
+    Config, Delivery, Effect, Effects, Entry, Event, HardState, Incarnation, Index, LogSummary,
     Membership, NodeId, Position, Raft, Reply, RoleName, Saved, SnapshotMeta, Term, Ticket, Time,
     TransferId, WriteOp, WriteSeq,
 };
@@ -217,7 +217,7 @@ impl Node {
         self.raft.normalize();
         let status = self.raft.status();
         self.role = status.role;
-        self.term = status.ballot.term;
+        self.term = status.hard_state.term;
         self.commit = status.commit;
         self.membership = status.membership;
         let inside = (&self.raft, &self.disk, &self.writes, &self.batches, &self.fetches);
@@ -230,7 +230,7 @@ impl Node {
         let Some(op) = self.writes.pop_front() else { return };
         let installed = match &op {
             WriteOp::Install { from, id, .. } => self.received_snapshots.remove(&(*from, *id)),
-            WriteOp::Ballot(_) | WriteOp::Append(_) | WriteOp::Purge(_) => None,
+            WriteOp::HardState(_) | WriteOp::Append(_) | WriteOp::Purge(_) => None,
         };
         self.disk.write(op, installed);
     }
@@ -317,7 +317,7 @@ impl EventHandler<'_> {
                         let snapshot = snapshot.expect("the snapshot was received");
                         node.log.clone_from(&snapshot.entries);
                     }
-                    WriteOp::Ballot(_) | WriteOp::Purge(_) => {}
+                    WriteOp::HardState(_) | WriteOp::Purge(_) => {}
                 }
                 node.writes.push_back(write.op);
             }
@@ -450,7 +450,7 @@ impl EventHandler<'_> {
 #[derive(Clone, Debug, Hash)]
 pub struct Disk {
     /// The term and the vote.
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// The snapshot that the log begins after.
     base: SnapshotMeta,
     /// The log from entry 1 on. The core does not see the purged entries, but the properties need
@@ -467,7 +467,7 @@ impl Disk {
     pub fn new(setup: &NodeSetup) -> Disk {
         let meta = SnapshotMeta::bootstrap(setup.first_members.clone());
         Disk {
-            ballot: Ballot::default(),
+            hard_state: HardState::default(),
             base: meta.clone(),
             log: Vec::new(),
             applied: Index::ZERO,
@@ -483,7 +483,7 @@ impl Disk {
     /// Performs a write. `installed` is the received snapshot, if the write installs one.
     pub fn write(&mut self, op: WriteOp, installed: Option<Snapshot>) {
         match op {
-            WriteOp::Ballot(ballot) => self.ballot = ballot,
+            WriteOp::HardState(hard_state) => self.hard_state = hard_state,
             WriteOp::Append(entries) => replace_end(&mut self.log, &entries),
             WriteOp::Purge(meta) => self.base = meta,
             WriteOp::Install { meta, .. } => {
@@ -531,14 +531,14 @@ impl Disk {
         }
         let config = Config { incarnation, ..setup.config.clone() };
         let saved = Saved {
-            ballot: self.ballot,
+            hard_state: self.hard_state,
             log: self.summary()?,
             applied: self.applied,
             committed: self.applied,
             snapshot: self.snapshot.meta.position.index,
         };
         let raft = Raft::restore(config, saved, Time(0));
-        let mut raft = raft.map_err(|error| refused(&error))?;
+        let mut raft = raft.map_err(|error| rejected(&error))?;
         raft.normalize();
         Ok(raft)
     }
@@ -547,13 +547,13 @@ impl Disk {
     fn summary(&self) -> Result<LogSummary, Violation> {
         let mut log = LogSummary::new(self.base.clone());
         for entry in self.log.iter().filter(|entry| entry.index > self.base.position.index) {
-            log.append(entry).map_err(|broken| refused(&broken))?;
+            log.append(entry).map_err(|broken| rejected(&broken))?;
         }
         Ok(log)
     }
 }
 
-fn refused(why: &impl fmt::Display) -> Violation {
+fn rejected(why: &impl fmt::Display) -> Violation {
     Violation::of(Property::StartsAgain, why.to_string())
 }
 
@@ -570,7 +570,7 @@ impl fmt::Display for Disk {
         let base = self.base.position.index;
         let log: Vec<String> =
             self.log.iter().filter(|entry| entry.index > base).map(Entry::to_string).collect();
-        write!(f, "{} and [{}]", self.ballot, log.join(", "))?;
+        write!(f, "{} and [{}]", self.hard_state, log.join(", "))?;
         if base > Index::ZERO {
             write!(f, " after {base}")?;
         }

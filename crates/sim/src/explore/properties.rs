@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use raft_core::safety::{Committed, Leaders, Votes, ballot_in};
-use raft_core::{Ballot, Entry, Index, NodeId, Position, Reply, RoleName, Ticket};
+use raft_core::safety::{Committed, Leaders, Votes, hard_state_in};
+use raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
 
 use super::model::Packet;
 use super::node::{Node, Reaction, entry_at};
@@ -109,7 +109,7 @@ impl History {
         let applied = reaction.applied.last().map_or(Index::ZERO, |entry| entry.index);
         (node.role == RoleName::Leader && self.leaders.of(node.term) != Some(id))
             || node.commit.max(applied) > self.committed.last()
-            || reaction.packets.iter().any(|packet| ballot_in_packet(packet).is_some())
+            || reaction.packets.iter().any(|packet| hard_state_in_packet(packet).is_some())
             || reaction.answers.iter().any(|(ticket, _)| self.reads.contains_key(ticket))
     }
 
@@ -127,8 +127,8 @@ impl History {
     ) -> Result<(), Violation> {
         let node = &nodes[position];
         let id = id_of(position);
-        for ballot in reaction.packets.iter().filter_map(ballot_in_packet) {
-            self.votes.report(id, ballot).map_err(breaks(Property::OneVotePerTerm))?;
+        for hard_state in reaction.packets.iter().filter_map(hard_state_in_packet) {
+            self.votes.report(id, hard_state).map_err(breaks(Property::OneVotePerTerm))?;
         }
         let known = self.committed.last();
         let committed = node.log.iter().take(node.commit.0 as usize).skip(known.0 as usize);
@@ -192,9 +192,9 @@ impl History {
     }
 }
 
-fn ballot_in_packet(packet: &Packet) -> Option<Ballot> {
+fn hard_state_in_packet(packet: &Packet) -> Option<HardState> {
     match packet {
-        Packet::Message { message, .. } => ballot_in(message),
+        Packet::Message { message, .. } => hard_state_in(message),
         Packet::Snapshot(_) | Packet::SnapshotReceived { .. } => None,
     }
 }

@@ -10,7 +10,7 @@ use super::node::NodeSetup;
 use super::properties::{Nodes, Violation, id_of, position_of};
 
 /// The time that the core believes to have passed before a message. It is long enough that no
-/// voter refuses a vote because it has heard a leader.
+/// voter rejects a vote because it has heard a leader.
 pub const SILENCE: Time = Time(1_000_000);
 
 /// What is explored.

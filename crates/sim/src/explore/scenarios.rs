@@ -16,7 +16,7 @@ pub fn all() -> Vec<Scenario> {
     vec![
         elections(),
         pre_votes(),
-        ballots(),
+        hard_states(),
         figure_8(),
         replication(),
         old_answers(),
@@ -74,15 +74,15 @@ fn pre_votes() -> Scenario {
         .with_opening(&[Cut(1, 3)])
 }
 
-fn ballots() -> Scenario {
+fn hard_states() -> Scenario {
     let budget = Budget {
         elections: PerNode::of([1, 0, 2]),
         crashes: PerNode::of([1]),
         ..Budget::default()
     };
-    let about = "elections while a ballot is being written to a slow disk, and a crash";
+    let about = "elections while a hard state is being written to a slow disk, and a crash";
     let bounds = Bounds { slow_disks: PerNode::of([1]), ..terms_to(2, budget) };
-    Scenario::new("ballots", about, bounds).with_old_packets()
+    Scenario::new("hard-state", about, bounds).with_old_packets()
 }
 
 fn figure_8() -> Scenario {

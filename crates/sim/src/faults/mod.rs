@@ -37,10 +37,10 @@ pub enum Fault {
     CrashInRun(NodeId, u64),
     /// A machine loses power while its log writes the next group.
     CrashInGroup(NodeId),
-    /// A disk refuses one operation, after this many others. The process ends, and then the disk
+    /// A disk rejects one operation, after this many others. The process ends, and then the disk
     /// works again.
     DiskError(NodeId, u64),
-    /// A disk refuses one read, after this many others, while the process runs or starts.
+    /// A disk rejects one read, after this many others, while the process runs or starts.
     ReadError(NodeId, u64),
     /// A process is paused for this many microseconds.
     Pause(NodeId, u64),

@@ -113,7 +113,7 @@ impl fmt::Display for Mutation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TransportBug {
     /// No node records the storage ids of the members. So a handshake accepts a wiped disk, and a
-    /// node with an empty folder learns from no peer that it existed before. etcd has no such
+    /// node with an empty directory learns from no peer that it existed before. etcd has no such
     /// record: its operators must remove a wiped member and add it as a new one.
     KeepsNoRecords,
 }
@@ -158,7 +158,7 @@ pub const ALL: &[Mutation] = &[
     core(Core::AcknowledgesAllSent, property::ELECTABLE),
     core(Core::OldAcknowledgement, property::COUNTED_COPIES),
     core(Core::UnclippedWrites, property::COUNTED_COPIES),
-    driver(Driver::LogBeforeBallot, property::TERMS_BEFORE_ENTRIES),
+    driver(Driver::LogBeforeHardState, property::TERMS_BEFORE_ENTRIES),
     core(Core::HalfIsQuorum, property::ELECTABLE),
     core(Core::SoleVoterCountsUnsynced, property::COMMIT_QUORUM),
     storage(Storage::SkipsSync, property::DISK_KEEPS),

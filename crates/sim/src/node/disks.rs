@@ -15,8 +15,8 @@ use crate::rng::Rng;
 
 /// The length of the log's segments in bytes. It is small, so that a run fills many.
 const SEGMENT_BYTES: u64 = 8 * 1024;
-/// The folder of the snapshots.
-const SNAPSHOT_FOLDER: &str = "snapshots/";
+/// The directory of the snapshots.
+const SNAPSHOT_DIR: &str = "snapshots/";
 /// The id of the cluster that all nodes of a run belong to.
 pub const CLUSTER: u64 = 1;
 
@@ -102,7 +102,7 @@ impl Disks {
         {
             config.planted = self.planted;
         }
-        SegmentLog::open(self.folder("log")?, config)
+        SegmentLog::open(self.directory("log")?, config)
     }
 
     /// Opens the state machine.
@@ -121,11 +121,11 @@ impl Disks {
     ///
     /// The errors of [`FileSnapshots::open`].
     pub fn open_snapshots(&self) -> Result<FileSnapshots, StorageError> {
-        FileSnapshots::open(self.folder("snapshots")?)
+        FileSnapshots::open(self.directory("snapshots")?)
     }
 
-    fn folder(&self, name: &str) -> Result<Arc<dyn Files>, StorageError> {
-        self.files.folder(name).map_err(|error| StorageError::io("open", name, error))
+    fn directory(&self, name: &str) -> Result<Arc<dyn Files>, StorageError> {
+        self.files.directory(name).map_err(|error| StorageError::io("open", name, error))
     }
 
     /// The process ends. All that it wrote to files is kept, synced or not.
@@ -209,10 +209,10 @@ impl Disks {
         self.damaged.is_some()
     }
 
-    /// Whether this error is about the folder of the damaged file.
+    /// Whether this error is about the directory of the damaged file.
     pub fn is_damage_error(&self, error: &str) -> bool {
-        let folder = self.damaged.as_ref().and_then(|path| path.split('/').next());
-        folder.is_some_and(|folder| error.contains(&format!("sim:{folder}/")))
+        let directory = self.damaged.as_ref().and_then(|path| path.split('/').next());
+        directory.is_some_and(|directory| error.contains(&format!("sim:{directory}/")))
     }
 
     /// Forgets damage that can do no harm any more: to the log, since the node has started with it,
@@ -220,7 +220,7 @@ impl Disks {
     /// start that read the whole log, or after a new snapshot.
     pub fn forget_harmless_damage(&mut self) -> bool {
         let is_harmless = |path: &mut String| {
-            !path.starts_with(SNAPSHOT_FOLDER) || self.files.contents(path).is_err()
+            !path.starts_with(SNAPSHOT_DIR) || self.files.contents(path).is_err()
         };
         if let Some(path) = self.damaged.take_if(is_harmless) {
             self.past_damage = Some(path);
@@ -247,18 +247,16 @@ impl Disks {
 
     /// Changes some bytes of the newest snapshot. Returns `false` if there is none.
     pub fn damage_snapshot(&mut self, rng: &mut Rng) -> bool {
-        let folders = self.files.list("snapshots").unwrap_or_default();
-        let newest = folders.iter().filter(|name| name.starts_with("own-")).max();
+        let directories = self.files.list("snapshots").unwrap_or_default();
+        let newest = directories.iter().filter(|name| name.starts_with("own-")).max();
         let damage = Damage::Bits(rng.between(1, 64));
-        newest.is_some_and(|newest| {
-            self.damage_in(&format!("{SNAPSHOT_FOLDER}{newest}"), rng, damage)
-        })
+        newest.is_some_and(|newest| self.damage_in(&format!("{SNAPSHOT_DIR}{newest}"), rng, damage))
     }
 
-    /// Damages a random file of a folder.
-    fn damage_in(&mut self, folder: &str, rng: &mut Rng, damage: Damage) -> bool {
-        let names = self.files.list(folder).unwrap_or_default();
-        let path = |name: &String| format!("{folder}/{name}");
+    /// Damages a random file of a directory.
+    fn damage_in(&mut self, directory: &str, rng: &mut Rng, damage: Damage) -> bool {
+        let names = self.files.list(directory).unwrap_or_default();
+        let path = |name: &String| format!("{directory}/{name}");
         let filled =
             |name: &&String| self.files.contents(&path(name)).is_ok_and(|bytes| !bytes.is_empty());
         let filled: Vec<&String> = names.iter().filter(filled).collect();

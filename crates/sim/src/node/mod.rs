@@ -92,7 +92,7 @@ pub struct Process {
     calls: BTreeMap<CallId, Call>,
     next_call: u64,
     /// The results of requests that did not pass the driver: local reads, and requests that it
-    /// refused.
+    /// rejected.
     immediate_outcomes: Vec<(OpId, Outcome)>,
     compactor: Option<Compactor>,
     leases: LeaseKeeper,
@@ -146,14 +146,14 @@ impl Process {
         Booted { recovered_log, observations: observations.take(), process }
     }
 
-    /// The random id of the node's data folder.
+    /// The random id of the node's data directory.
     pub fn storage_id(&self) -> u64 {
         self.storage_id
     }
 
     /// Submits the request of a client. The answer comes by the deadline.
     pub fn submit(&mut self, op: OpId, request: &Request, now: Time, deadline: Time) {
-        let (call, body, refused) = match request {
+        let (call, body, rejected) = match request {
             Request::Write(operation) => {
                 let payload = codec::encode_as(&self.caller, operation);
                 let body = RequestBody::Write { format: codec::FORMAT, payload };
@@ -161,9 +161,10 @@ impl Process {
             }
             Request::WriteAs(caller, operation) => {
                 // As on a real node, only a write that is permitted now is proposed.
-                if let refused @ Outcome::Checked(_, Err(_)) = self.check(caller, &needs(operation))
+                if let rejected @ Outcome::Checked(_, Err(_)) =
+                    self.check(caller, &needs(operation))
                 {
-                    self.immediate_outcomes.push((op, refused));
+                    self.immediate_outcomes.push((op, rejected));
                     return;
                 }
                 let payload = codec::encode_as(caller, operation);
@@ -183,9 +184,9 @@ impl Process {
                 return;
             }
             Request::RenewLease(lease) => {
-                let refused = Outcome::Lease(LeaseOutcome::NotRenewed);
+                let rejected = Outcome::Lease(LeaseOutcome::NotRenewed);
                 let Some(call) = LeaseKeeper::begin(now, self.leading_term()) else {
-                    self.immediate_outcomes.push((op, refused));
+                    self.immediate_outcomes.push((op, rejected));
                     return;
                 };
                 if !self.leases.confirms_renewals() {
@@ -193,21 +194,21 @@ impl Process {
                     self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
                     return;
                 }
-                (Call::Renew(op, *lease, call), RequestBody::Read, refused)
+                (Call::Renew(op, *lease, call), RequestBody::Read, rejected)
             }
         };
         if !self.call(call, body, deadline) {
-            self.immediate_outcomes.push((op, refused));
+            self.immediate_outcomes.push((op, rejected));
         }
     }
 
-    /// Submits the request of an operator. Returns `false` if it is refused.
+    /// Submits the request of an operator. Returns `false` if it is rejected.
     pub fn submit_admin(&mut self, request: AdminRequest, deadline: Time) -> bool {
         let body = match request.clone() {
             AdminRequest::Change(change) => RequestBody::ChangeMembership(change),
             AdminRequest::Transfer(to) => RequestBody::TransferLeadership(to),
         };
-        let request_term = self.status().ballot.term;
+        let request_term = self.status().hard_state.term;
         self.call(Call::Admin { request, request_term }, body, deadline)
     }
 
@@ -224,7 +225,7 @@ impl Process {
     /// The term in which the node leads, if it does.
     fn leading_term(&self) -> Option<Term> {
         let status = self.status();
-        (status.role == RoleName::Leader).then_some(status.ballot.term)
+        (status.role == RoleName::Leader).then_some(status.hard_state.term)
     }
 
     /// Renews a lease after the read that confirms it. Returns `None` if a command has to do it.

@@ -199,7 +199,7 @@ impl World {
         let Some(process) = &mut node.process else { return false };
         let deadline = Time(node.clock.shows(now).0 + timeout_us);
         let is_accepted = process.submit_admin(request, deadline);
-        self.note("operator", if is_accepted { "accepted" } else { "refused" });
+        self.note("operator", if is_accepted { "accepted" } else { "rejected" });
         self.schedule_all(leader);
         is_accepted
     }
@@ -237,7 +237,7 @@ impl World {
             let status = node.last_status.as_deref();
             status.filter(|status| node.is_up_unwiped() && status.role == RoleName::Leader)
         });
-        let latest = statuses.max_by_key(|status| status.ballot.term)?;
+        let latest = statuses.max_by_key(|status| status.hard_state.term)?;
         Some((latest.id, latest.membership.clone()))
     }
 

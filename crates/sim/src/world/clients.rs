@@ -21,7 +21,7 @@ use crate::workload::{Generator, Mix, OpId, Outcome, Request, tag_of};
 /// Clients continue for this long after chaos, the time of the faults, has ended.
 const REQUESTS_AFTER_CHAOS: Duration = Duration::from_secs(2);
 
-/// The longest time until a client retries a refused request, in microseconds. It retries half of
+/// The longest time until a client retries a rejected request, in microseconds. It retries half of
 /// them.
 const RETRY_US: u64 = 50_000;
 
@@ -144,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    /// A request was refused. The client may retry it as a new request.
+    /// A request was rejected. The client may retry it as a new request.
     fn schedule_retry(&mut self, client: u64, request: &Request) {
         let position = usize::try_from(client).unwrap_or(usize::MAX);
         let Some(Client { rng, generator }) = self.clients.clients.get_mut(position) else {
@@ -212,20 +212,20 @@ impl World {
             Outcome::Written(_, Err(KvError::Auth(_)))
                 if matches!(request, Request::WriteAs(..)) =>
             {
-                self.counts.add(Counter::UserRefusedInLog)
+                self.counts.add(Counter::UserRejectedInLog)
             }
             Outcome::Written(..) if matches!(request, Request::WriteAs(..)) => {
                 self.counts.add(Counter::UserPermitted)
             }
             Outcome::Checked(_, Ok(())) => self.counts.add(Counter::UserPermitted),
-            Outcome::Checked(_, Err(_)) => self.counts.add(Counter::UserRefused),
+            Outcome::Checked(_, Err(_)) => self.counts.add(Counter::UserRejected),
             Outcome::Written(_, Err(KvError::NoSpace)) => self.counts.add(Counter::WriteNoSpace),
             Outcome::Written(_, Err(_)) => self.counts.add(Counter::WriteDeclined),
             Outcome::Written(_, Ok(_)) => {
                 self.counts.add(Counter::WriteAcknowledged);
                 self.counts.add_many(Counter::WriteForwarded, u64::from(!leads));
             }
-            Outcome::NotWritten => self.counts.add(Counter::WriteRefused),
+            Outcome::NotWritten => self.counts.add(Counter::WriteRejected),
             Outcome::Unknown => self.counts.add(Counter::WriteUnknown),
             Outcome::Read(Err(_)) => self.counts.add(Counter::ReadDeclined),
             Outcome::Read(_) if matches!(request, Request::LocalRead(_)) => {
@@ -367,7 +367,7 @@ impl World {
         alarms.filter(|alarm| !self.is_left_full(alarm.member)).collect()
     }
 
-    /// Whether puts are refused permanently because a disk stays full.
+    /// Whether puts are rejected permanently because a disk stays full.
     pub(super) fn has_no_space(&self, leader: NodeId) -> bool {
         self.alarms_at(leader).iter().any(|(alarm, _)| self.is_left_full(alarm.member))
     }

@@ -119,7 +119,7 @@ impl World {
         let unwiped = reachable.filter(|(_, node)| node.is_up_unwiped());
         let statuses = unwiped.filter_map(|(_, node)| node.last_status.as_deref());
         let leaders = statuses.filter(|status| status.role == RoleName::Leader);
-        leaders.max_by_key(|status| status.ballot.term)
+        leaders.max_by_key(|status| status.hard_state.term)
     }
 
     /// What the cluster still lacks to be recovered.
@@ -187,7 +187,7 @@ impl World {
         // Tags are made as in the module `workload`: the client's number plus multiples of 1,000.
         let tag = Tag(FINAL_CLIENT + self.recovery.final_writes * 1_000);
         let key = Bytes::from_static(b"last");
-        // When a disk is full, the cluster refuses puts, but not deletions.
+        // When a disk is full, the cluster rejects puts, but not deletions.
         let write = match self.has_no_space(leader) {
             true => Operation::DeleteRange(tag.delete(&key)),
             false => Operation::Put(tag.put(key, 0)),
@@ -197,7 +197,8 @@ impl World {
 
     /// Whether the same leader has stayed for long enough.
     fn is_leader_stable(&mut self) -> bool {
-        let Some(leadership) = self.healed_leader().map(|status| (status.id, status.ballot.term))
+        let Some(leadership) =
+            self.healed_leader().map(|status| (status.id, status.hard_state.term))
         else {
             return false;
         };

@@ -65,9 +65,9 @@ impl World {
 
     /// Handles a node that refused to start on its damaged disk, as it should. The operator will
     /// replace it.
-    pub(super) fn handle_refused_start(&mut self, id: NodeId, error: &str) {
+    pub(super) fn handle_rejected_start(&mut self, id: NodeId, error: &str) {
         self.note_of(id, "lost", error);
-        self.counts.add(Counter::DamageRefused);
+        self.counts.add(Counter::DamageRejected);
         self.mark_lost(id);
     }
 

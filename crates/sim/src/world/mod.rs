@@ -208,7 +208,7 @@ enum WorldEvent {
     ReadHistory { connection: u64 },
     /// A request reaches a run of a node's process later than it was sent.
     LateRequest { client: u64, node: NodeId, process_run: u64, request: Box<Request> },
-    /// A client retries a request that was refused.
+    /// A client retries a request that was rejected.
     ClientRetry { client: u64, request: Box<Request> },
     /// Chaos ends.
     EndChaos,
@@ -322,7 +322,7 @@ impl World {
             WorldEvent::FrameArrives { to, only_to_run: Some(run), .. }
                 if self.process_run_of(to) != Some(run) => {}
             WorldEvent::FrameArrives { from, to, bytes, is_damaged: true, .. } => {
-                self.refuse_damaged(from, to, &bytes)?
+                self.reject_damaged(from, to, &bytes)?
             }
             WorldEvent::FrameArrives {
                 from,

@@ -57,7 +57,7 @@ pub(super) struct Node {
     pub(super) added_at: Time,
     /// Its process never starts again.
     pub(super) stays_dead: bool,
-    /// Whether the machine is on. If it is, it refuses connections to an ended process.
+    /// Whether the machine is on. If it is, it rejects connections to an ended process.
     pub(super) is_machine_on: bool,
     /// The peers that the transport will soon report as unreachable.
     pub(super) reporting_unreachable: BTreeSet<NodeId>,
@@ -179,7 +179,7 @@ impl World {
     pub(super) fn boot(&mut self, id: NodeId) -> Result<(), Failure> {
         if self.is_wiped(id) && self.is_known_to_peers(id) {
             self.note_of(id, "lost", "its peers know it with another storage id");
-            self.counts.add(Counter::WipedRefusedStart);
+            self.counts.add(Counter::WipedRejectedStart);
             self.restart_later(id);
             return Ok(());
         }
@@ -210,11 +210,11 @@ impl World {
         if let Some(found) = recovered_log.as_ref().filter(|_| !self.is_wiped(id)) {
             self.observe(&Fact::Booted { node: id, found })?;
             self.counts.add_many(Counter::CutOffGroup, u64::from(found.cut_off_bytes > 0));
-            let (ballot, last) = (found.ballot, found.log.last());
+            let (hard_state, last) = (found.hard_state, found.log.last());
             self.note_of(
                 id,
                 "boot",
-                &format_args!("run {process_run}, {ballot}, log up to {last}"),
+                &format_args!("run {process_run}, {hard_state}, log up to {last}"),
             );
         }
         self.record_observations(id, observations)?;
@@ -233,7 +233,7 @@ impl World {
                 return Ok(());
             }
             Err(error) if node.disks.is_damage_error(&error.to_string()) => {
-                self.handle_refused_start(id, &error.to_string());
+                self.handle_rejected_start(id, &error.to_string());
                 return Ok(());
             }
             Err(error) => {

@@ -103,7 +103,7 @@ impl World {
         let FrameBody::Raft(message) = &frame.body else { return };
         let status = self.nodes.get(&to).and_then(|node| node.last_status.as_deref());
         let is_late = |status: &Status| {
-            status.ballot.term > message.term || status.leader != Some(message.from)
+            status.hard_state.term > message.term || status.leader != Some(message.from)
         };
         if matches!(message.body, Body::TimeoutNow) && status.is_some_and(is_late) {
             self.counts.add(Counter::LateTimeoutNow);
@@ -163,7 +163,7 @@ impl Hash for Group<'_> {
         for write in self.0 {
             discriminant(write).hash(state);
             match write {
-                LogWrite::Ballot(ballot) => ballot.hash(state),
+                LogWrite::HardState(hard_state) => hard_state.hash(state),
                 LogWrite::Append(entries) => {
                     let ends = [entries.first(), entries.last()];
                     ends.map(|entry| entry.map(Entry::position)).hash(state);
@@ -181,7 +181,7 @@ impl fmt::Display for Group<'_> {
                 f.write_str(", ")?;
             }
             match write {
-                LogWrite::Ballot(ballot) => write!(f, "{ballot}")?,
+                LogWrite::HardState(hard_state) => write!(f, "{hard_state}")?,
                 LogWrite::Append(entries) => match (entries.first(), entries.last()) {
                     (Some(first), Some(last)) => {
                         write!(f, "append {} to {}", first.position(), last.position())?;

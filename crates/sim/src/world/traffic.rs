@@ -120,7 +120,7 @@ impl World {
 
     /// A frame arrives with a flipped bit. The transport must notice that, and closes the
     /// connection.
-    pub(super) fn refuse_damaged(
+    pub(super) fn reject_damaged(
         &mut self,
         from: NodeId,
         to: NodeId,
@@ -155,7 +155,7 @@ impl World {
         Ok(())
     }
 
-    /// Schedules the reports that a process has ended. The other nodes notice it by a refused
+    /// Schedules the reports that a process has ended. The other nodes notice it by a rejected
     /// connection, or by a handshake with the next process, which has another incarnation (a random
     /// id). If `to` is given, only that node notices it.
     pub(super) fn schedule_gone_reports(
@@ -200,8 +200,8 @@ impl World {
     }
 
     /// A node's transport wrongly reports that a peer's process has ended. It concludes this when
-    /// all connections to the peer are closed and a new one is refused. But something other than
-    /// the peer, such as a firewall, can refuse a connection too.
+    /// all connections to the peer are closed and a new one is rejected. But something other than
+    /// the peer, such as a firewall, can reject a connection too.
     pub(super) fn report_gone_falsely(&mut self, to: NodeId, peer: NodeId) -> Result<(), Failure> {
         let Some(other) = self.nodes.get(&peer).filter(|other| other.is_up_unwiped()) else {
             return Ok(());
@@ -311,7 +311,7 @@ impl World {
                 }
                 Ok(())
             });
-        let refused = match accepted {
+        let rejected = match accepted {
             Err(error) => Some((true, error)),
             Ok(()) => {
                 let answer = server_identity.welcome();
@@ -323,19 +323,19 @@ impl World {
                 checked.err().map(|error| (false, error))
             }
         };
-        let Some((by_peer, error)) = refused else { return true };
+        let Some((by_peer, error)) = rejected else { return true };
         if self.failed_handshakes.insert((from, client_identity.incarnation, to)) {
-            self.note_of(from, "refused", &format_args!("by {to}: {error}"));
+            self.note_of(from, "rejected", &format_args!("by {to}: {error}"));
             match error {
-                HandshakeError::Removed { .. } => self.counts.add(Counter::RemovedRefused),
-                _ => self.counts.add(Counter::WipedRefused),
+                HandshakeError::Removed { .. } => self.counts.add(Counter::RemovedRejected),
+                _ => self.counts.add(Counter::WipedRejected),
             }
-            self.deliver(from, TransportEvent::Refused { peer: to, by_peer, error });
+            self.deliver(from, TransportEvent::Rejected { peer: to, by_peer, error });
         }
         false
     }
 
-    /// Whether a node with an empty folder learns from a peer that it existed before. One peer is
+    /// Whether a node with an empty directory learns from a peer that it existed before. One peer is
     /// enough, if the node can reach it and the peer has recorded its storage id.
     pub(super) fn is_known_to_peers(&self, id: NodeId) -> bool {
         self.peers_of(id).into_iter().any(|peer| {

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use kv_statemachine::KeyRange;
-use kv_statemachine::watch::{HistoryPiece, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
+use kv_statemachine::watch::{HistoryBatch, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
 use raft_core::{NodeId, Time};
 
 use super::{Phase, World, WorldEvent};
@@ -101,7 +101,7 @@ struct Read {
 
 enum ReadStep {
     Waiting(HistoryReader),
-    Done(HistoryPiece),
+    Done(HistoryBatch),
 }
 
 impl Watches {

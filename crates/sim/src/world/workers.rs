@@ -43,7 +43,7 @@ impl World {
         let duration_us =
             node.timing.duration_us(worker, node.slow_until > self.now, slow_reads_us);
         let clock_time = node.clock.shows(self.now);
-        // If the disk may refuse this operation, the run takes no simulated time. So its error is
+        // If the disk may reject this operation, the run takes no simulated time. So its error is
         // handled before the cause of the error ends.
         let result = if duration_us == 0 || node.disks.may_fail() {
             process.run(worker, clock_time)
@@ -207,9 +207,9 @@ impl World {
         }
     }
 
-    /// A disk refused an operation that can be retried.
+    /// A disk rejected an operation that can be retried.
     fn handle_retryable(&mut self, id: NodeId, failure: &str) -> Result<(), Failure> {
-        self.note_of(id, "refused", failure);
+        self.note_of(id, "rejected", failure);
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let is_past_damage = node.disks.is_past_damage_error(failure);
         if !is_past_damage && !node.disks.may_fail() {
@@ -233,7 +233,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let Some(process) = &node.process else { return Ok(()) };
         let before = node.last_status.take();
-        let leadership = before.as_ref().map(|status| (status.role, status.ballot, status.leader));
+        let leadership =
+            before.as_ref().map(|status| (status.role, status.hard_state, status.leader));
         let trigger_status = before.as_ref().map(|status| TriggerStatus::of(status));
         let membership_index = before.as_ref().map(|status| status.membership_index);
         let (status, changed) = match before {
@@ -247,12 +248,12 @@ impl World {
             if !self.is_wiped(id) {
                 self.observe(&Fact::Status { status: &status })?;
             }
-            if leadership != Some((status.role, status.ballot, status.leader)) {
+            if leadership != Some((status.role, status.hard_state, status.leader)) {
                 let leader = status
                     .leader
                     .map_or("no leader".to_owned(), |leader| format!("leader {leader}"));
-                let (role, ballot) = (status.role, status.ballot);
-                self.note_of(id, "role", &format_args!("{role}, {ballot}, {leader}"));
+                let (role, hard_state) = (status.role, status.hard_state);
+                self.note_of(id, "role", &format_args!("{role}, {hard_state}, {leader}"));
                 self.count_role(id, leadership.map(|(role, ..)| role), role);
             }
         }

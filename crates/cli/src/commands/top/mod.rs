@@ -70,14 +70,14 @@ struct Answer {
 async fn ask(servers: &mut Servers, depth: u32) -> Result<Answer, Failure> {
     let asked = servers.request(RequestKind::Read, async |connection| {
         let mut client = MonitorClient::new(connection.channel);
-        let members = client.members(MembersRequest {}).await.map_err(refused)?.into_inner();
-        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(refused)?;
+        let members = client.members(MembersRequest {}).await.map_err(rejected)?.into_inner();
+        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(rejected)?;
         Ok(Answer { members, prefixes: prefixes.into_inner() })
     });
     asked.await
 }
 
-fn refused(status: Status) -> Failure {
+fn rejected(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::new(Exit::Error, "the server is no Balsa, or an older one")
             .with_hint("`kvctl endpoint status` shows the state of any server"),

@@ -26,8 +26,8 @@ use crate::node::Auditor;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// How many bytes of lines may wait.
 const MAX_WAITING_BYTES: usize = 32 << 20;
-/// A refused request is logged with this many keys at most.
-const MAX_REFUSED_KEYS: usize = 16;
+/// A rejected request is logged with this many keys at most.
+const MAX_REJECTED_KEYS: usize = 16;
 /// Longer keys and names are cut.
 const MAX_TEXT_BYTES: usize = 1024;
 
@@ -95,15 +95,15 @@ struct Call {
 }
 
 impl Auditor for Call {
-    fn record(&self, needs: &[Need], detail: &str, refusal: Option<&Error>) {
-        let mut fields = format!(r#""allowed":{}"#, refusal.is_none());
-        let shown = if refusal.is_some() { MAX_REFUSED_KEYS } else { usize::MAX };
+    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>) {
+        let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
+        let shown = if rejection.is_some() { MAX_REJECTED_KEYS } else { usize::MAX };
         let keys = needs.iter().filter_map(describe).take(shown);
         let keys = keys.map(|keys| keys.to_string()).reduce(|all, next| all + "," + &next);
         for (name, json) in [
             ("keys", keys.map(|keys| format!("[{keys}]"))),
             ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
-            ("error", refusal.map(|error| json!(error.to_string()).to_string())),
+            ("error", rejection.map(|error| json!(error.to_string()).to_string())),
         ] {
             fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
         }

@@ -1,4 +1,4 @@
-//! Finds out who makes a gRPC call, and refuses callers who may not use its method.
+//! Finds out who makes a gRPC call, and rejects callers who may not use its method.
 //!
 //! ```text
 //!   token, or name in the certificate ─▶ Caller ─▶ the method's row in RULES ─▶ service
@@ -43,7 +43,7 @@ enum Rule {
     User,
     /// That, and what the text says. The [`Client`] checks this, since it depends on the message.
     UserWith(&'static str),
-    /// As [`Rule::UserWith`], but each message of the stream is refused by itself.
+    /// As [`Rule::UserWith`], but each message of the stream is rejected by itself.
     EachMessage(&'static str),
     /// The role `root`.
     Root,

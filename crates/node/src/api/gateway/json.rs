@@ -101,7 +101,7 @@ impl JsonMessages {
                 (self.end, self.permit) = (ObjectEnd::default(), None);
             }
             if self.received.len() > self.limits.message_bytes {
-                return Err(self.refuse_large().await);
+                return Err(self.reject_large().await);
             }
             match self.read().await? {
                 Some(data) => self.add(&data)?,
@@ -148,7 +148,7 @@ impl JsonMessages {
 
     /// Reads the rest of a message that is too large. Otherwise the connection would end before the
     /// client has read the error.
-    async fn refuse_large(&mut self) -> Status {
+    async fn reject_large(&mut self) -> Status {
         while let Ok(Some(_)) = self.read().await {}
         let most = self.limits.message_bytes;
         Status::resource_exhausted(format!("the JSON of a message is larger than {most} bytes"))
@@ -207,7 +207,7 @@ fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     Ok(message.encode_to_vec().into())
 }
 
-/// Reads the JSON of a message, or of a list of messages, and refuses fields that occur twice, as
+/// Reads the JSON of a message, or of a list of messages, and rejects fields that occur twice, as
 /// etcd does. [`DynamicMessage`] would use the last value: `{"compare":[…],"compare":[]}` would be
 /// a transaction without a condition.
 struct NoDuplicates(MessageDescriptor);
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_requests_are_refused() {
+    fn invalid_requests_are_rejected() {
         for json in [
             "{",
             r#"{"key":"!"}"#,
@@ -475,25 +475,25 @@ mod tests {
             r#"{"serializable":"true"}"#,
             r#"{"key":"YQ==",}"#,
         ] {
-            let refused = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err(json);
-            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{json}");
+            let rejected = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err(json);
+            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
         }
         let deep = "{\"success\":[{\"request_txn\":".repeat(1000);
         to_message(&kind("TxnRequest"), deep.as_bytes()).expect_err("it is too deep");
     }
 
     #[test]
-    fn fields_that_occur_twice_are_refused() {
+    fn fields_that_occur_twice_are_rejected() {
         for (json, name) in [
             (r#"{"compare":[{"key":"YQ=="}],"compare":[]}"#, "compare"),
             (r#"{"compare":null,"compare":[]}"#, "compare"),
             (r#"{"compare":[{},{"mod_revision":"5","modRevision":"5"}]}"#, "modRevision"),
             (r#"{"success":[{"request_put":{"key":"YQ==","key":"Yg=="}}]}"#, "key"),
         ] {
-            let refused = to_message(&kind("TxnRequest"), json.as_bytes()).expect_err(json);
-            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{json}");
+            let rejected = to_message(&kind("TxnRequest"), json.as_bytes()).expect_err(json);
+            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
             let expected = format!("duplicate field \"{name}\" at line 1 column ");
-            assert!(refused.message().starts_with(&expected), "{refused}");
+            assert!(rejected.message().starts_with(&expected), "{rejected}");
         }
         let unknown = r#"{"unknown":1,"unknown":2,"success":[{},{}]}"#;
         to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");

@@ -43,7 +43,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Status, Streaming};
 
-use super::admission::{OpenRequests, RenewalStreams, UnreadAnswer, UnreadBytes};
+use super::admission::{OpenRequests, RenewalStreams, UnreadBytes, UnreadResponse};
 use super::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
 use super::go_grpc::parse_timeout;
 use super::options::Options;
@@ -55,7 +55,7 @@ const JSON_BYTES_PER_BYTE: usize = 2;
 const LARGE_CONVERSIONS: usize = 1;
 /// An answer is sent in pieces of this size.
 const PIECE_BYTES: usize = 64 * 1024;
-/// For how long the body of a refused request is read.
+/// For how long the body of a rejected request is read.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// What the names of headers for the gRPC service begin with.
 const METADATA_PREFIX: &str = "grpc-metadata-";
@@ -127,7 +127,7 @@ impl Gateway {
         let found = found.and_then(|method| Ok((method, metadata(&head.headers)?)));
         let (method, metadata) = match found {
             Ok(found) => found,
-            Err(status) => return refusal(&status),
+            Err(status) => return rejection(&status),
         };
         let unread = UnreadBytes::of(&head.extensions);
         let mut extensions = Extensions::new();
@@ -140,7 +140,7 @@ impl Gateway {
             return stream_response(answer, method.output());
         }
         let answer = self.single_response(answer, &method.output(), &unread).await;
-        answer.unwrap_or_else(|status| refusal(&status))
+        answer.unwrap_or_else(|status| rejection(&status))
     }
 
     fn method(&self, method: &Method, path: &str) -> Result<&MethodDescriptor, Status> {
@@ -168,11 +168,11 @@ impl Gateway {
         (*head.headers_mut(), *head.extensions_mut()) = (metadata.into_headers(), extensions);
         let limits = match self.admit(&mut head).await {
             Ok(limits) => limits,
-            Err(refusal) => {
+            Err(rejection) => {
                 // If the body is not read, the connection is reset, and the answer may be lost.
                 let discard = body.into_data_stream().all(async |piece| piece.is_ok());
                 let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
-                return Err(refusal);
+                return Err(rejection);
             }
         };
         let is_stream = method.is_client_streaming();
@@ -221,7 +221,7 @@ impl Gateway {
         // The status of the call comes after the message.
         rest.trailers().await?;
         let json = json::from_message(kind, message)?;
-        let unread = UnreadAnswer::new(&self.limits.open, unread, json.len() as u64);
+        let unread = UnreadResponse::new(&self.limits.open, unread, json.len() as u64);
         let body = InPieces { rest: json.into(), _unread: unread };
         Ok(response(StatusCode::OK, Body::new(body)))
     }
@@ -260,7 +260,7 @@ fn error_json(status: &Status) -> String {
     serde_json::json!({ "code": status.code() as i32, "message": status.message() }).to_string()
 }
 
-fn refusal(status: &Status) -> Response<Body> {
+fn rejection(status: &Status) -> Response<Body> {
     let mut response = response(http_status(status.code()), Body::from(error_json(status)));
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::try_from(status.message())
@@ -329,7 +329,7 @@ fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
 /// The body of an answer in one message. It counts as unread until nearly all of it is sent.
 struct InPieces {
     rest: Bytes,
-    _unread: UnreadAnswer,
+    _unread: UnreadResponse,
 }
 
 impl http_body::Body for InPieces {

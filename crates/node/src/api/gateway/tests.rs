@@ -28,7 +28,7 @@ use crate::api::metrics::Metrics;
 const LIMIT: Duration = Duration::from_secs(30);
 /// A request to cancel this watch ends the stream.
 const END: i64 = -1;
-/// A request to cancel this watch is refused.
+/// A request to cancel this watch is rejected.
 const FAIL: i64 = -2;
 
 /// Answers each request to cancel a watch. The answer also has the token of the call. As in etcd,

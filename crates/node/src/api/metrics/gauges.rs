@@ -133,8 +133,8 @@ pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
     set("balsa_open_request_bytes", "What they sent so far, in bytes.", open.bytes() as f64);
     let help = "Answers to requests for keys that their clients did not read yet, in bytes.";
     set("balsa_unread_answer_bytes", help, open.unread_bytes() as f64);
-    let help = "Requests for keys that were refused because there were too many.";
-    registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.refused());
+    let help = "Requests for keys that were rejected because there were too many.";
+    registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.rejected());
 }
 
 /// Sets the counters of the traffic with clients.
@@ -191,7 +191,7 @@ pub fn set_peer_counters(
         from(
             "balsa_peer_streams_refused_total",
             "Streams from a member that were closed because something unsound came in.",
-            counts.streams_refused,
+            counts.streams_rejected,
         );
         from(
             "balsa_peer_messages_damaged_total",
@@ -237,7 +237,7 @@ pub fn set_process(registry: &Registry) {
     let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
     let started = started.map(|(start, boot)| boot + start / ticks);
     set("process_start_time_seconds", "When it started, since 1970.", started);
-    // The listed folder itself is open too.
+    // The listed directory itself is open too.
     let open = fs::read_dir("/proc/self/fd").ok();
     let open = open.map(|open| open.count().saturating_sub(1) as f64);
     set("process_open_fds", "File descriptors that are open.", open);

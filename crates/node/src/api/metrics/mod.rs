@@ -94,7 +94,7 @@ pub struct Metrics {
     snapshots_taken: Counter,
     snapshots_installed: Counter,
     ignored: Counter,
-    refused_peers: Counter,
+    rejected_peers: Counter,
     broken_connections: Counter,
     failed_logins: Counter,
     lost_audit_lines: Counter,
@@ -172,7 +172,7 @@ impl Metrics {
                 "balsa_raft_inputs_ignored_total",
                 "Messages and reports that were too late or made no sense.",
             ),
-            refused_peers: counter(
+            rejected_peers: counter(
                 "balsa_peers_refused_total",
                 "Connections between nodes that do not belong together.",
             ),
@@ -190,7 +190,7 @@ impl Metrics {
             ),
             disk_failures: counter(
                 "balsa_disk_failures_total",
-                "What a disk refused, and what is tried again.",
+                "What a disk rejected, and what is tried again.",
             ),
             leader: Mutex::new(None),
             created: Instant::now(),
@@ -329,7 +329,7 @@ impl Observer for Metrics {
             | Notice::NeedsAnotherSnapshot(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
             Notice::Ignored { .. } => self.ignored.increment(1),
-            Notice::PeerRefused { .. } => self.refused_peers.increment(1),
+            Notice::PeerRejected { .. } => self.rejected_peers.increment(1),
             Notice::RoundTrip { peer, took } => {
                 gauges::record_round_trip(&self.registry, *peer, *took)
             }

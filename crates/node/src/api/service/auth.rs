@@ -31,7 +31,7 @@ impl AuthService {
     }
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
-        let context = self.context.admit(request, OnLearner::Refuse)?;
+        let context = self.context.admit(request, OnLearner::Reject)?;
         context.client.change_auth(change).await.map_err(|error| context.write_error(&error))?;
         Ok(self.header())
     }
@@ -52,7 +52,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthenticateRequest>,
     ) -> Answer<wire::AuthenticateResponse> {
-        self.context.admit(&request, OnLearner::Refuse)?;
+        self.context.admit(&request, OnLearner::Reject)?;
         let wire::AuthenticateRequest { name, password } = request.get_ref();
         let remote = Remote::of(request.extensions());
         let token = self.authenticator.login(name, password, &remote).await?;
@@ -63,7 +63,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthStatusRequest>,
     ) -> Answer<wire::AuthStatusResponse> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.ready().await?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
             context.client.auth_status();
@@ -191,7 +191,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthUserListRequest>,
     ) -> Answer<wire::AuthUserListResponse> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let users = context.client.users().await?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
@@ -200,7 +200,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthRoleListRequest>,
     ) -> Answer<wire::AuthRoleListResponse> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let roles = context.client.roles().await?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
@@ -209,7 +209,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthUserGetRequest>,
     ) -> Answer<wire::AuthUserGetResponse> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let roles = context.client.roles_of(&request.get_ref().name).await?;
         Ok(Response::new(wire::AuthUserGetResponse { header: self.header(), roles }))
     }
@@ -218,7 +218,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthRoleGetRequest>,
     ) -> Answer<wire::AuthRoleGetResponse> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let perm = context.client.permissions_of(&request.get_ref().role).await?;
         let perm = perm.iter().map(permission_message).collect();
         Ok(Response::new(wire::AuthRoleGetResponse { header: self.header(), perm }))

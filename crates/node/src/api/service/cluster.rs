@@ -28,7 +28,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.authorize(&[], "").await?;
         let consistency = match request.get_ref().linearizable {
             true => Consistency::Linearizable,
@@ -42,7 +42,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberAddRequest>,
     ) -> Result<Response<wire::MemberAddResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let (member, members) = context.client.member_add(peer_ur_ls, is_learner).await?;
         Ok(Response::new(wire::MemberAddResponse {
@@ -56,7 +56,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberRemoveRequest>,
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let left = context.client.member_remove(NodeId(request.get_ref().id)).await;
         let (header, members) = self.answer(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
@@ -66,7 +66,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberUpdateRequest>,
     ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let updated = context.client.member_update(NodeId(id), peer_ur_ls).await;
         let (header, members) = self.answer(updated)?;
@@ -77,7 +77,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberPromoteRequest>,
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let promoted = context.client.member_promote(NodeId(request.get_ref().id)).await;
         let (header, members) = self.answer(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))

@@ -13,7 +13,7 @@ use crate::api::{convert, status};
 /// Reads and writes keys.
 ///
 /// In each method, `unread` counts the bytes of the answers that the client has not read yet. If
-/// there are too many, its requests are refused.
+/// there are too many, its requests are rejected.
 pub struct KvService {
     context: Context,
 }
@@ -53,7 +53,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<Chunks>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let chunks = range_stream::answer(context.into_owned(), request.into_inner(), unread);
         chunks.map(Response::new)
@@ -63,7 +63,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::PutResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let put = requests::put(request.into_inner());
         let answer = context.client.put_with(put).await;
@@ -76,7 +76,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::DeleteRangeRequest>,
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let delete = requests::delete_range(request.into_inner());
         let prepared = context.client.prepare_deletion(delete).await;
@@ -95,7 +95,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::TxnRequest>,
     ) -> Result<Response<wire::TxnResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let consistency = consistency(requests::is_serializable(request.get_ref()));
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
@@ -115,7 +115,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::CompactionRequest>,
     ) -> Result<Response<wire::CompactionResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
         let answer = context.client.compact(revision, physical).await;
         let answer = answer.map_err(|error| context.write_error(&error))?;
@@ -125,7 +125,7 @@ impl Kv for KvService {
 }
 
 fn on_learner(request: &wire::RangeRequest) -> OnLearner {
-    if request.serializable { OnLearner::Serve } else { OnLearner::Refuse }
+    if request.serializable { OnLearner::Serve } else { OnLearner::Reject }
 }
 
 fn consistency(is_serializable: bool) -> Consistency {

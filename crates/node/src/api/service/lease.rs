@@ -50,7 +50,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseGrantRequest>,
     ) -> Result<Response<wire::LeaseGrantResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let request = requests::grant_lease(request.get_ref());
         let granted = context.client.grant_lease_with(request).await;
         let granted = granted.map_err(|error| context.write_error(&error))?;
@@ -67,7 +67,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let revoked = context.client.revoke_lease(request.get_ref().id).await;
         let revision = revoked.map_err(|error| context.write_error(&error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
@@ -77,7 +77,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<wire::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let of_connection = RenewalStreams::of(request.extensions()).admit();
         let of_connection = of_connection.map_err(|Overloaded| status::too_many_requests())?;
         let permit = Arc::clone(&self.streams).try_acquire_owned();
@@ -96,9 +96,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         // Counts the bytes of the answers that the client has not read yet. If there are too many,
-        // its requests are refused.
+        // its requests are rejected.
         let unread = UnreadBytes::of(request.extensions());
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let client = &context.client;
@@ -135,7 +135,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseLeasesRequest>,
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let permit = context.read_permit(&unread).await?;
         let client = &context.client;

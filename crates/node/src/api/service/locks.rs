@@ -45,7 +45,7 @@ async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
@@ -64,7 +64,7 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
         let deleted = context.client.delete_range(request).await;
@@ -89,7 +89,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::CampaignRequest>,
     ) -> Result<Response<wire::CampaignResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
@@ -109,7 +109,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::ProclaimRequest>,
     ) -> Result<Response<wire::ProclaimResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::ProclaimRequest { leader, value } = request.into_inner();
         let (lock_key, lease) = lock_key_of(leader)?;
         let lease = lease_or_new(&context.client, lease).await?;
@@ -122,7 +122,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<wire::LeaderResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
         let (revision, elected) = elected.map_err(|error| of_lock_error(&error))?;
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
@@ -134,7 +134,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let (sender, answers) = mpsc::channel(1);
         let context = context.into_owned();
@@ -167,7 +167,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::ResignRequest>,
     ) -> Result<Response<wire::ResignResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
         let revision = context.client.resign(&lock_key).await;
         let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));

@@ -56,7 +56,7 @@ impl MaintenanceService {
 
     /// The answer to a method that is not implemented yet.
     fn not_served<T, R>(&self, request: &Request<T>, method: &str) -> Result<Response<R>, Status> {
-        self.context.admit(request, OnLearner::Refuse)?;
+        self.context.admit(request, OnLearner::Reject)?;
         Err(status::not_served(&format!("etcdserverpb.Maintenance/{method}")))
     }
 }
@@ -80,7 +80,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::AlarmRequest>,
     ) -> Result<Response<wire::AlarmResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let alarms = self.answer_alarm(&context.client, request.get_ref()).await?;
         let header = Some(context.header(context.client.revision()));
         let alarms = alarms.into_iter().map(convert::alarm).collect();
@@ -91,7 +91,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let hash = context.client.hash_kv(request.get_ref().revision).await?;
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
@@ -112,7 +112,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::DefragmentRequest>,
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.defragment().await?;
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
@@ -138,7 +138,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::MoveLeaderRequest>,
     ) -> Result<Response<wire::MoveLeaderResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.move_leader(NodeId(request.get_ref().target_id)).await?;
         // As in etcd, there is no header.
         Ok(Response::new(wire::MoveLeaderResponse { header: None }))

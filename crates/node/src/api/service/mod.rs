@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Overloaded, RequestLimits, UnreadAnswer, UnreadBytes};
+use super::admission::{Overloaded, RequestLimits, UnreadBytes, UnreadResponse};
 use super::metrics::Metrics;
 use super::options::Options;
 use super::{convert, status};
@@ -85,8 +85,8 @@ pub type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 pub enum OnLearner {
     /// It serves the request.
     Serve,
-    /// It refuses the request.
-    Refuse,
+    /// It rejects the request.
+    Reject,
 }
 
 impl Context {
@@ -113,7 +113,7 @@ impl Context {
         }
     }
 
-    /// Refuses a request that a learner does not serve, or that requires a leader while there is
+    /// Rejects a request that a learner does not serve, or that requires a leader while there is
     /// none. Returns the context whose client acts as the caller.
     pub fn admit<T>(
         &self,
@@ -121,7 +121,7 @@ impl Context {
         on_learner: OnLearner,
     ) -> Result<Cow<'_, Context>, Status> {
         let leadership = *self.leadership.borrow();
-        if leadership.role == RoleName::Learner && on_learner == OnLearner::Refuse {
+        if leadership.role == RoleName::Learner && on_learner == OnLearner::Reject {
             return Err(status::learner());
         }
         if leadership.leader.is_none() && requires_leader(request.metadata()) {
@@ -191,8 +191,12 @@ impl Context {
     }
 
     /// Counts a message as unread until the returned value is dropped.
-    pub fn count_unread(&self, message: &impl Message, unread: &Arc<UnreadBytes>) -> UnreadAnswer {
-        UnreadAnswer::new(&self.metrics.open_requests(), unread, message.encoded_len() as u64)
+    pub fn count_unread(
+        &self,
+        message: &impl Message,
+        unread: &Arc<UnreadBytes>,
+    ) -> UnreadResponse {
+        UnreadResponse::new(&self.metrics.open_requests(), unread, message.encoded_len() as u64)
     }
 
     /// The header of a response at a revision.
@@ -208,7 +212,7 @@ impl Context {
             Error::Request(_)
             | Error::TooLarge
             | Error::TooManyRequests
-            | Error::AnswerTooLarge { .. } => {}
+            | Error::ResponseTooLarge { .. } => {}
             _ => self.metrics.count_failed_proposal(),
         }
         status::of_error(error)

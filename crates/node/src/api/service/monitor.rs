@@ -181,7 +181,7 @@ impl Monitor for MonitorService {
         Ok(Response::new(wire::MembersResponse {
             members: join_all(members).await,
             cluster: header.cluster,
-            answered_by: header.member.0,
+            responder: header.member.0,
         }))
     }
 

@@ -23,7 +23,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
 use super::Context;
 use crate::Consistency;
-use crate::api::admission::{UnreadAnswer, UnreadBytes};
+use crate::api::admission::{UnreadBytes, UnreadResponse};
 use crate::api::{convert, status};
 
 /// The number of keys in the first chunk.
@@ -35,7 +35,7 @@ const QUEUE_LENGTH: usize = 2;
 pub type Chunks = BoxStream<wire::RangeStreamResponse>;
 
 /// A chunk in the queue. It counts as unread until it is taken out.
-type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadAnswer>);
+type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadResponse>);
 
 /// Answers a range in chunks.
 pub fn answer(
@@ -60,7 +60,7 @@ pub fn answer(
     Ok(Box::pin(ReceiverStream::new(receiver).map(|(chunk, _counted): QueuedChunk| chunk)))
 }
 
-/// Refuses other sort orders than ascending by key, and filters by revision. The order `NONE` is
+/// Rejects other sort orders than ascending by key, and filters by revision. The order `NONE` is
 /// accepted with any sort target.
 fn check(request: &RangeRequest) -> Result<(), Status> {
     let is_order_supported = match request.sort_order {
@@ -137,7 +137,7 @@ impl RangeChunks<'_> {
         &mut self,
         consistency: Consistency,
         unread: &Arc<UnreadBytes>,
-    ) -> Result<(wire::RangeStreamResponse, UnreadAnswer, bool), Status> {
+    ) -> Result<(wire::RangeStreamResponse, UnreadResponse, bool), Status> {
         let client = &self.context.client;
         let prepared = client.prepare_range(self.request.clone(), consistency).await?;
         let permit = self.context.read_permit(unread).await?;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn other_orders_than_ascending_by_key_and_filters_are_refused() {
+    fn other_orders_than_ascending_by_key_and_filters_are_rejected() {
         let descending = RangeRequest { sort_order: SortOrder::Descend, ..RangeRequest::default() };
         let by_value = RangeRequest {
             sort_order: SortOrder::Ascend,
@@ -214,8 +214,8 @@ mod tests {
         };
         let filtered = RangeRequest { max_mod_revision: 1, ..RangeRequest::default() };
         for request in [descending, by_value, filtered] {
-            let refused = check(&request).expect_err("it is not supported");
-            assert_eq!(refused.code(), tonic::Code::Unimplemented);
+            let rejected = check(&request).expect_err("it is not supported");
+            assert_eq!(rejected.code(), tonic::Code::Unimplemented);
         }
         assert!(check(&RangeRequest::default()).is_ok());
     }

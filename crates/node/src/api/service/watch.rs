@@ -42,7 +42,7 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Refuse)?;
+        let context = self.context.admit(&request, OnLearner::Reject)?;
         let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -33,21 +33,21 @@ enum DevError {
     #[error("{what}: {error}")]
     System { what: String, error: io::Error },
     #[error(
-        "a cluster runs in {folder} already (process {process}); stop it, or start this one \
+        "a cluster runs in {directory} already (process {process}); stop it, or start this one \
          beside it with another --data-dir and another --base-port"
     )]
-    Busy { folder: String, process: String },
+    Busy { directory: String, process: String },
     #[error(
-        "{folder} holds the cluster {found}, and {asked} is asked for. Start the one that is \
-         there:\n\n  balsa dev {found} --data-dir {folder}\n\nor name another folder with \
+        "{directory} holds the cluster {found}, and {asked} is asked for. Start the one that is \
+         there:\n\n  balsa dev {found} --data-dir {directory}\n\nor name another directory with \
          --data-dir, or remove this one"
     )]
-    Other { folder: String, found: String, asked: String },
+    Other { directory: String, found: String, asked: String },
     #[error(
-        "{folder} holds nodes, and does not say at which addresses: name another folder with \
+        "{directory} holds nodes, and does not say at which addresses: name another directory with \
          --data-dir, or remove this one"
     )]
-    Foreign { folder: String },
+    Foreign { directory: String },
     #[error(
         "cannot listen at {address}: {error}; stop what runs there, or choose other ports with \
          --base-port"
@@ -84,10 +84,10 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
     let no_signals = "signals cannot be received";
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system(no_signals))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(system(no_signals))?;
-    let folder = Folder::lock(settings)?;
+    let directory = Directory::lock(settings)?;
     let mut cluster = Cluster(Vec::new());
     let run = async {
-        wait_for_ports(settings, &folder).await?;
+        wait_for_ports(settings, &directory).await?;
         for index in 0..settings.nodes {
             cluster.0.push(Node::start(settings, index)?);
         }
@@ -109,9 +109,9 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
 }
 
 /// Checks whether the ports are free. After a `balsa dev` was killed, its children take a moment to
-/// stop, so this waits for their ports. If no cluster has run in this folder yet, another program
+/// stop, so this waits for their ports. If no cluster has run in this directory yet, another program
 /// uses the ports, and this fails immediately.
-async fn wait_for_ports(settings: &DevSettings, folder: &Folder) -> Result<(), DevError> {
+async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result<(), DevError> {
     let began = Instant::now();
     let ports =
         (0..settings.nodes).flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
@@ -119,7 +119,7 @@ async fn wait_for_ports(settings: &DevSettings, folder: &Folder) -> Result<(), D
         let address = SocketAddr::new(settings.host, port);
         let mut is_reported = false;
         while let Err(error) = TcpListener::bind(address) {
-            let may_end = error.kind() == ErrorKind::AddrInUse && folder.is_used;
+            let may_end = error.kind() == ErrorKind::AddrInUse && directory.is_used;
             if !may_end || began.elapsed() > PORTS_TIMEOUT {
                 return Err(DevError::Taken { address, error });
             }
@@ -223,36 +223,36 @@ fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> DevError {
 const LOCK_FILE: &str = "lock";
 const CLUSTER_FILE: &str = "cluster";
 
-/// The folder of a cluster, locked by this process.
+/// The directory of a cluster, locked by this process.
 ///
 /// ```text
 ///   balsa-dev/
 ///     lock        locked while a cluster runs here; has the id of its process
 ///     cluster     the flags that the cluster was founded with
-///     n1/ n2/ …   the data folders of the nodes
+///     n1/ n2/ …   the data directories of the nodes
 ///     n1.log …    their logs
 /// ```
 ///
 /// Nodes keep the addresses that they were founded with. With others they would never find each
-/// other, so other addresses are refused before anything starts.
-struct Folder {
+/// other, so other addresses are rejected before anything starts.
+struct Directory {
     /// Whether a cluster has run here before.
     pub is_used: bool,
     /// The lock is held while this is open. The children do not inherit it.
     _lock: File,
 }
 
-impl Folder {
-    /// Locks the folder. Creates it if it does not exist.
+impl Directory {
+    /// Locks the directory. Creates it if it does not exist.
     ///
     /// # Errors
     ///
-    /// If a cluster runs there, if it has the data of another cluster, or if the system refuses.
-    pub fn lock(settings: &DevSettings) -> Result<Folder, DevError> {
+    /// If a cluster runs there, if it has the data of another cluster, or if the system rejects.
+    pub fn lock(settings: &DevSettings) -> Result<Directory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
-        made.map_err(system(format!("cannot make the folder {}", path.display())))?;
-        let lock = lock_folder(path)?;
+        made.map_err(system(format!("cannot make the directory {}", path.display())))?;
+        let lock = lock_dir(path)?;
         let record = path.join(CLUSTER_FILE);
         let is_used = record.exists();
         if is_used {
@@ -260,7 +260,7 @@ impl Folder {
             let text = text.map_err(system(format!("cannot read {}", record.display())))?;
             compare(settings, text.trim())?;
         } else if path.join(name(0)).exists() {
-            return Err(DevError::Foreign { folder: absolute(path) });
+            return Err(DevError::Foreign { directory: absolute(path) });
         } else {
             let write_failed = || system(format!("cannot write {}", record.display()));
             // The rename ensures that the file is complete.
@@ -268,12 +268,12 @@ impl Folder {
             fs::write(&draft, settings.cluster_flags() + "\n").map_err(write_failed())?;
             fs::rename(&draft, &record).map_err(write_failed())?;
         }
-        Ok(Folder { is_used, _lock: lock })
+        Ok(Directory { is_used, _lock: lock })
     }
 }
 
-fn lock_folder(folder: &Path) -> Result<File, DevError> {
-    let path = folder.join(LOCK_FILE);
+fn lock_dir(directory: &Path) -> Result<File, DevError> {
+    let path = directory.join(LOCK_FILE);
     let failed = || system(format!("cannot lock {}", path.display()));
     let opened = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let mut file = opened.map_err(failed())?;
@@ -281,7 +281,7 @@ fn lock_folder(folder: &Path) -> Result<File, DevError> {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             let process = fs::read_to_string(&path).unwrap_or_default().trim().to_owned();
-            return Err(DevError::Busy { folder: absolute(folder), process });
+            return Err(DevError::Busy { directory: absolute(directory), process });
         }
         Err(TryLockError::Error(error)) => return Err(failed()(error)),
     }
@@ -290,13 +290,13 @@ fn lock_folder(folder: &Path) -> Result<File, DevError> {
     Ok(file)
 }
 
-/// Refuses addresses that differ from those of the cluster.
+/// Rejects addresses that differ from those of the cluster.
 fn compare(settings: &DevSettings, found: &str) -> Result<(), DevError> {
     if found == settings.cluster_flags() {
         return Ok(());
     }
-    let folder = absolute(&settings.data_dir);
-    Err(DevError::Other { found: found.to_owned(), asked: settings.cluster_flags(), folder })
+    let directory = absolute(&settings.data_dir);
+    Err(DevError::Other { found: found.to_owned(), asked: settings.cluster_flags(), directory })
 }
 
 /// The absolute path, for messages.
@@ -396,10 +396,10 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
     let members: Vec<String> = (0..settings.nodes)
         .map(|index| format!("{}={}", name(index), url(settings.peer_port(index))))
         .collect();
-    let folder = settings.data_dir.join(name(index)).display().to_string();
+    let directory = settings.data_dir.join(name(index)).display().to_string();
     let flags = [
         ("name", name(index)),
-        ("data-dir", folder),
+        ("data-dir", directory),
         ("listen-client-urls", client.clone()),
         ("advertise-client-urls", client),
         ("listen-peer-urls", peer.clone()),
@@ -414,43 +414,43 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn settings(folder: &Path, line: &str) -> DevSettings {
+    fn settings(directory: &Path, line: &str) -> DevSettings {
         let words = line.split_whitespace().map(str::to_owned);
-        let words = words.chain(["--data-dir".to_owned(), folder.display().to_string()]);
+        let words = words.chain(["--data-dir".to_owned(), directory.display().to_string()]);
         DevSettings::read(words).expect("the flags are valid").expect("not help")
     }
 
     #[test]
-    fn only_one_cluster_can_use_a_folder() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let ours = settings(folder.path(), "--nodes 3");
-        let taken = Folder::lock(&ours).expect("it is free");
+    fn only_one_cluster_can_use_a_directory() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let ours = settings(directory.path(), "--nodes 3");
+        let taken = Directory::lock(&ours).expect("it is free");
         assert!(!taken.is_used);
-        let Err(DevError::Busy { process, .. }) = Folder::lock(&ours) else {
+        let Err(DevError::Busy { process, .. }) = Directory::lock(&ours) else {
             panic!("it is taken");
         };
         assert_eq!(process, std::process::id().to_string());
         drop(taken);
-        assert!(Folder::lock(&ours).expect("it is free again").is_used);
+        assert!(Directory::lock(&ours).expect("it is free again").is_used);
     }
 
     #[test]
-    fn other_addresses_are_refused() {
-        let folder = tempfile::tempdir().expect("a folder");
-        drop(Folder::lock(&settings(folder.path(), "--nodes 3")).expect("it is free"));
+    fn other_addresses_are_rejected() {
+        let directory = tempfile::tempdir().expect("a directory");
+        drop(Directory::lock(&settings(directory.path(), "--nodes 3")).expect("it is free"));
         for line in ["--nodes 1", "--base-port 3379", "--host 127.0.0.2"] {
-            let refused = Folder::lock(&settings(folder.path(), line)).err();
-            let refused = refused.expect("it is another cluster").to_string();
+            let rejected = Directory::lock(&settings(directory.path(), line)).err();
+            let rejected = rejected.expect("it is another cluster").to_string();
             let command = "balsa dev --nodes 3 --host 127.0.0.1 --base-port 2379 --data-dir ";
-            assert!(refused.contains(command), "{refused}");
+            assert!(rejected.contains(command), "{rejected}");
         }
     }
 
     #[test]
-    fn nodes_of_unknown_addresses_are_refused() {
-        let folder = tempfile::tempdir().expect("a folder");
-        fs::create_dir(folder.path().join("n1")).expect("a folder");
-        let refused = Folder::lock(&settings(folder.path(), "")).err();
-        assert!(matches!(refused, Some(DevError::Foreign { .. })));
+    fn nodes_of_unknown_addresses_are_rejected() {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::create_dir(directory.path().join("n1")).expect("a directory");
+        let rejected = Directory::lock(&settings(directory.path(), "")).err();
+        assert!(matches!(rejected, Some(DevError::Foreign { .. })));
     }
 }

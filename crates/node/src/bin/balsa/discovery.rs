@@ -1,7 +1,7 @@
 //! Finds the other members by DNS or through a discovery service, in place of `--initial-cluster`.
 //!
-//! This is done only for an empty data folder, so a restart needs neither of them. The result is a
-//! list of founders, and the start goes on as if the flags had named them. Only their URLs count:
+//! This is done only for an empty data directory, so a restart needs neither of them. The result is a
+//! list of initial members, and the start goes on as if the flags had named them. Only their URLs count:
 //! each member publishes its own name when the cluster runs.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use raft_net::PeerAddress;
 use raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
-use crate::flags::{ClusterState, Discovery, Founder, Settings};
+use crate::flags::{ClusterState, Discovery, InitialMember, Settings};
 
 /// Why the members were not found.
 #[derive(Debug, thiserror::Error)]
@@ -41,15 +41,15 @@ pub enum Error {
 }
 
 /// Puts the members that discovery finds into the settings, if the node needs them.
-pub async fn find_founders(settings: &mut Settings) -> Result<(), Error> {
+pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
         // The record may have another name for the advertised address. That is no reason for the
         // warning that the flag is ignored.
         settings.given.remove("initial-advertise-peer-urls");
     }
-    if !needs_founders(settings)? {
-        tracing::info!("discovery is skipped: the data folder knows the members");
+    if !needs_initial_members(settings)? {
+        tracing::info!("discovery is skipped: the data directory knows the members");
         return Ok(());
     }
     let (own, others) = match discovery {
@@ -82,18 +82,18 @@ pub async fn find_founders(settings: &mut Settings) -> Result<(), Error> {
     }
     tracing::info!(own = own.join(","), ?others, "discovery found the members");
     // These names only tell the others from this member. They are not stored.
-    let other = |peer_urls: Vec<String>| Founder { name: peer_urls.join(","), peer_urls };
-    settings.founders = others.into_iter().map(other).collect();
-    settings.founders.push(Founder { name: settings.name.clone(), peer_urls: own });
+    let other = |peer_urls: Vec<String>| InitialMember { name: peer_urls.join(","), peer_urls };
+    settings.initial_members = others.into_iter().map(other).collect();
+    settings.initial_members.push(InitialMember { name: settings.name.clone(), peer_urls: own });
     Ok(())
 }
 
-/// Whether the data folder is empty. A node that may not start with it is refused here, before it
-/// takes a place among the founders or waits for them.
-fn needs_founders(settings: &Settings) -> Result<bool, StartError> {
+/// Whether the data directory is empty. A node that may not start with it is rejected here, before it
+/// takes a place among the initial members or waits for them.
+fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
     let mut builder = Node::builder().data_dir(&settings.data_dir);
-    if let Some(folder) = &settings.etcd_data_dir {
-        builder = builder.etcd_data_dir(folder);
+    if let Some(directory) = &settings.etcd_data_dir {
+        builder = builder.etcd_data_dir(directory);
     }
     if settings.cluster_state == ClusterState::Existing {
         builder = builder.join_existing();
@@ -101,7 +101,7 @@ fn needs_founders(settings: &Settings) -> Result<bool, StartError> {
     if settings.force_new_cluster {
         builder = builder.force_new_cluster();
     }
-    builder.needs_founders()
+    builder.needs_initial_members()
 }
 
 /// Removes the URL of this member from those of the records, and returns it.

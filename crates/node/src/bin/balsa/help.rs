@@ -29,7 +29,7 @@ pub fn usage() -> String {
          \n\
          \x20 balsa [flags]      Run a node.\n\
          \x20 balsa --version    Tell the versions.\n\
-         \x20 balsa restore FILE Make a data folder from a snapshot; see `balsa restore --help`.\n\
+         \x20 balsa restore FILE Make a data directory from a snapshot; see `balsa restore --help`.\n\
          \x20 balsa dev [flags]  Run a cluster on this machine; `balsa dev --help` tells more.\n\
          \n\
          Flags are those of etcd. Each can be set as a variable, ETCD_NAME for --name, or\n\
@@ -49,7 +49,7 @@ pub fn dev_usage() -> String {
          \n\
          \x20 balsa dev [flags]  Run a cluster on this machine, to try things with.\n\
          \n\
-         The nodes are processes of their own. Their data and logs are kept in one folder,\n\
+         The nodes are processes of their own. Their data and logs are kept in one directory,\n\
          and are there again next time; Ctrl-C stops all. The first node serves clients at\n\
          the base port and peers at the next one, the second one 10 above, and so on.\n\
          \n\
@@ -65,9 +65,9 @@ pub fn restore_usage() -> String {
         "Usage:\n\
          \n\
          \x20 balsa restore FILE [flags]                    From a snapshot of Balsa or etcd.\n\
-         \x20 balsa restore --from-data-dir FOLDER [flags]  From the data of a stopped etcd.\n\
+         \x20 balsa restore --from-data-dir DIRECTORY [flags]  From the data of a stopped etcd.\n\
          \n\
-         Makes the data folder of one member of a new cluster. Run it for each member, with the\n\
+         Makes the data directory of one member of a new cluster. Run it for each member, with the\n\
          same data, and then start them. Revisions, history, leases, users and roles are kept.\n\
          Variables and configuration files are not read.\n\
          \n\

@@ -24,7 +24,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
     let members = match client.members(Consistency::Serializable).await {
         Ok(members) => members,
         Err(error) => {
-            tracing::warn!(%error, "flags are not compared with the data folder");
+            tracing::warn!(%error, "flags are not compared with the data directory");
             return;
         }
     };
@@ -40,7 +40,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
             given,
             in_force,
             data_dir = %settings.data_dir.display(),
-            "a flag is ignored: the data folder says otherwise"
+            "a flag is ignored: the data directory says otherwise"
         );
     }
 }
@@ -67,20 +67,20 @@ fn find(
 
     // Names are not compared, since a member may be renamed.
     let given: BTreeSet<_> =
-        settings.founders.iter().map(|member| set(&member.peer_urls)).collect();
+        settings.initial_members.iter().map(|member| set(&member.peer_urls)).collect();
     let in_force: BTreeSet<_> = members.iter().map(|member| set(&member.peer_urls)).collect();
     if given != in_force {
-        let founders = settings.founders.iter();
-        let founders = list(founders.map(|member| (&member.name, &member.peer_urls)));
+        let initial_members = settings.initial_members.iter();
+        let initial_members = list(initial_members.map(|member| (&member.name, &member.peer_urls)));
         let members = list(members.iter().map(|member| (&member.name, &member.peer_urls)));
-        add("initial-cluster", founders, members);
+        add("initial-cluster", initial_members, members);
         return ignored;
     }
 
     // The token itself is not stored. But if the same members have other ids, the token was another
     // one.
     let token = &settings.token;
-    let ids = settings.founders.iter().map(|member| member_id(&member.peer_urls, token));
+    let ids = settings.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
     let ids: Vec<_> = ids.collect();
     let cluster_of_flags = cluster_id(ids.iter().copied());
     let ids_match = members.iter().all(|member| ids.contains(&member.id));

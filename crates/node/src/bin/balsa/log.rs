@@ -226,7 +226,7 @@ fn level_name(level: Level) -> &'static str {
     }
 }
 
-/// The file with its folder, and the line.
+/// The file with its directory, and the line.
 fn caller(file: Option<&str>, line: Option<u32>) -> String {
     let file = file.unwrap_or("unknown");
     let parts: Vec<&str> = file.rsplitn(3, '/').take(2).collect();
@@ -389,8 +389,8 @@ mod tests {
 
     #[test]
     fn lines_are_appended_to_files() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("a.log");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("a.log");
         let names = [path.display().to_string()];
         for line in ["one\n", "two\n"] {
             Outputs::open(&names).expect("it can be opened").write(line);
@@ -400,7 +400,7 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_opened_is_an_error() {
-        let error = Outputs::open(&["/nowhere/a.log".to_owned()]).err().expect("no such folder");
+        let error = Outputs::open(&["/nowhere/a.log".to_owned()]).err().expect("no such directory");
         assert!(error.to_string().starts_with("--log-outputs: cannot open /nowhere/a.log"));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! balsa [flags]            runs a node
-//! balsa restore FILE       makes a data folder from a snapshot
+//! balsa restore FILE       makes a data directory from a snapshot
 //! balsa dev --nodes 3      runs a cluster on this machine, to try things
 //! ```
 
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         }
         Ok(Task::Serve(settings, warnings)) => {
             if let Err(error) = log::start(&settings) {
-                return refuse(&error.to_string(), EXIT_FAILURE);
+                return reject(&error.to_string(), EXIT_FAILURE);
             }
             abort_on_panic();
             for warning in warnings {
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
             }
             serve::run(*settings)
         }
-        Err(error) => refuse_flags(&error),
+        Err(error) => reject_flags(&error),
     }
 }
 
@@ -71,7 +71,7 @@ fn develop(line: impl Iterator<Item = String>) -> ExitCode {
             print!("{}", help::dev_usage());
             ExitCode::SUCCESS
         }
-        Err(error) => refuse_flags(&error),
+        Err(error) => reject_flags(&error),
     }
 }
 
@@ -79,24 +79,24 @@ fn restore(line: impl Iterator<Item = String>) -> ExitCode {
     match RestoreSettings::read(line) {
         Ok(Some(settings)) => match settings.run() {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => refuse(&error.to_string(), EXIT_FAILURE),
+            Err(error) => reject(&error.to_string(), EXIT_FAILURE),
         },
         Ok(None) => {
             print!("{}", help::restore_usage());
             ExitCode::SUCCESS
         }
-        Err(error) => refuse_flags(&error),
+        Err(error) => reject_flags(&error),
     }
 }
 
-fn refuse_flags(error: &FlagError) -> ExitCode {
+fn reject_flags(error: &FlagError) -> ExitCode {
     match error {
-        FlagError::Usage(_) => refuse(&error.to_string(), EXIT_USAGE),
-        FlagError::Invalid(_) => refuse(&error.to_string(), EXIT_FAILURE),
+        FlagError::Usage(_) => reject(&error.to_string(), EXIT_USAGE),
+        FlagError::Invalid(_) => reject(&error.to_string(), EXIT_FAILURE),
     }
 }
 
-fn refuse(message: &str, code: u8) -> ExitCode {
+fn reject(message: &str, code: u8) -> ExitCode {
     eprintln!("balsa: {message}");
     ExitCode::from(code)
 }

@@ -1,4 +1,4 @@
-//! `balsa restore`: makes a data folder from a snapshot. The flags are those of `etcdutl snapshot
+//! `balsa restore`: makes a data directory from a snapshot. The flags are those of `etcdutl snapshot
 //! restore`.
 
 use std::path::PathBuf;
@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use balsa::{Node, RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
-use crate::flags::{FlagError, Founder, Values, founders, parse_args};
+use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args};
 
 /// The flags that a node has too have the same defaults.
 pub const FLAGS: &[Flag] = &[
     implemented("name", Kind::Text, "default", "the name of this member"),
-    implemented("data-dir", Kind::Text, "", "the folder to fill; NAME.balsa if not set"),
+    implemented("data-dir", Kind::Text, "", "the directory to fill; NAME.balsa if not set"),
     implemented("initial-cluster", Kind::Text, "", "all members, as NAME=URL; else only this one"),
     implemented("initial-cluster-token", Kind::Text, "etcd-cluster", "the same for all members"),
     implemented(
@@ -20,7 +20,7 @@ pub const FLAGS: &[Flag] = &[
         "http://localhost:2380",
         "where the other members reach this one",
     ),
-    implemented("from-data-dir", Kind::Text, "", "the data folder of a stopped etcd, for FILE"),
+    implemented("from-data-dir", Kind::Text, "", "the data directory of a stopped etcd, for FILE"),
     implemented("wal-dir", Kind::Text, "", "with --from-data-dir: where that etcd has its log"),
     implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256"),
     implemented("bump-revision", Kind::Number, "0", "how much is added to the revision"),
@@ -36,7 +36,7 @@ pub struct RestoreSettings {
     name: String,
     data_dir: PathBuf,
     token: String,
-    founders: Vec<Founder>,
+    initial_members: Vec<InitialMember>,
 }
 
 impl RestoreSettings {
@@ -53,8 +53,8 @@ impl RestoreSettings {
                 RestoreSource::UncheckedFile(file.into())
             }
             ([file], "") => RestoreSource::File(file.into()),
-            ([], folder) if !folder.is_empty() => RestoreSource::EtcdDataDir {
-                data_dir: folder.into(),
+            ([], directory) if !directory.is_empty() => RestoreSource::EtcdDataDir {
+                data_dir: directory.into(),
                 wal_dir: values.is_given("wal-dir").then(|| values.text("wal-dir").into()),
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
@@ -66,14 +66,14 @@ impl RestoreSettings {
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),
-            folder => folder.into(),
+            directory => directory.into(),
         };
         let urls = "initial-advertise-peer-urls";
         let advertised = values.urls(urls)?;
-        let founders = founders(&values, &name, &advertised)?;
+        let initial_members = initial_members(&values, &name, &advertised)?;
         // With a wrong name, two members would get the same id.
-        let advertised = Founder::new(name.clone(), &advertised).peer_urls;
-        let own = founders.iter().find(|founder| founder.name == name);
+        let advertised = InitialMember::new(name.clone(), &advertised).peer_urls;
+        let own = initial_members.iter().find(|initial_member| initial_member.name == name);
         if values.is_given(urls)
             && own.is_some_and(|own| !own.peer_urls.iter().all(|url| advertised.contains(url)))
         {
@@ -81,16 +81,16 @@ impl RestoreSettings {
             return Err(FlagError::invalid(urls, values.text(urls), why));
         }
         let token = values.text("initial-cluster-token").to_owned();
-        Ok(Some(RestoreSettings { source, revision_bump, name, data_dir, token, founders }))
+        Ok(Some(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members }))
     }
 
     /// Restores, and prints the result.
     pub fn run(self) -> Result<(), balsa::RestoreError> {
-        let members = self.founders.len();
+        let members = self.initial_members.len();
         let mut node =
             Node::builder().name(&self.name).data_dir(&self.data_dir).cluster_token(self.token);
-        for Founder { name, peer_urls } in self.founders {
-            node = node.founder(name, peer_urls);
+        for InitialMember { name, peer_urls } in self.initial_members {
+            node = node.initial_member(name, peer_urls);
         }
         let Restored { cluster, member, revision, keys, leases, users, keys_of_missing_leases } =
             node.restore(&self.source, self.revision_bump)?;
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn contradictions_are_rejected() {
         for (line, why) in [
             ("", "name either"),
             ("db --from-data-dir etcd", "name either"),

@@ -79,7 +79,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     raise_file_limit();
     tokio::select! {
-        found = discovery::find_founders(&mut settings) => found?,
+        found = discovery::find_initial_members(&mut settings) => found?,
         why = stop.requested() => {
             tracing::info!(why, "stopped during discovery");
             return Ok(ExitCode::SUCCESS);
@@ -149,7 +149,7 @@ fn log_build(settings: &Settings) {
             build,
             "the state is kept in memory: it has to fit there, and each start reads it anew from \
              snapshot and log. What is acknowledged is on disk all the same, and a full build \
-             goes on with this data folder"
+             goes on with this data directory"
         );
     }
 }
@@ -210,8 +210,8 @@ async fn start(
             request_bytes: settings.request_bytes,
             txn_ops: settings.txn_ops,
         });
-    if let Some(folder) = &settings.etcd_data_dir {
-        builder = builder.etcd_data_dir(folder);
+    if let Some(directory) = &settings.etcd_data_dir {
+        builder = builder.etcd_data_dir(directory);
     }
     if let Some(tls) = peer_tls {
         builder = builder.peer_tls(tls);
@@ -219,11 +219,11 @@ async fn start(
     for (address, encryption) in &settings.listen_peer {
         builder = builder.listen_peer_with(address.clone(), *encryption);
     }
-    for founder in &settings.founders {
-        builder = builder.founder(&founder.name, &founder.peer_urls);
+    for initial_member in &settings.initial_members {
+        builder = builder.initial_member(&initial_member.name, &initial_member.peer_urls);
     }
     if settings.discovery.is_some() {
-        builder = builder.unnamed_founders();
+        builder = builder.unnamed_initial_members();
     }
     if settings.cluster_state == ClusterState::Existing {
         builder = builder.join_existing();
@@ -439,8 +439,8 @@ mod tests {
 
     #[test]
     fn systemd_is_notified_at_the_path_of_a_socket() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("notify");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("notify");
         let socket = UnixDatagram::bind(&path).expect("the path is free");
         send_to_systemd(path.as_os_str().as_encoded_bytes(), "READY=1")
             .expect("the socket is open");

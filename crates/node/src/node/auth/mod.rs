@@ -28,7 +28,7 @@ use tokens::SimpleTokens;
 #[cfg(feature = "server")]
 pub(crate) use passwords::network;
 
-/// How many requests may wait for this node to catch up before they are refused. Anybody can send
+/// How many requests may wait for this node to catch up before they are rejected. Anybody can send
 /// such requests, so they must be few among the 10,000 that may be open.
 const MAX_CATCHING_UP: usize = 1000;
 
@@ -89,10 +89,10 @@ impl Identity {
     }
 }
 
-/// Records what a client was allowed and refused.
+/// Records what a client was allowed and rejected.
 pub(crate) trait Auditor: Send + Sync {
     /// Records one check. `detail` describes a request that is not about keys, or is empty.
-    fn record(&self, needs: &[Need], detail: &str, refusal: Option<&Error>);
+    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>);
 
     /// Records that the call is allowed, unless a check follows.
     fn allow(&self);
@@ -122,7 +122,7 @@ pub(crate) trait Auditor: Send + Sync {
 ///
 /// # Errors
 ///
-/// Refusals are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
+/// Rejections are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
 impl Client {
     /// A client with the permissions of a user, until that user gets another password.
     pub async fn login(&self, user: &str, password: &str) -> Result<Client, Error> {
@@ -257,8 +257,8 @@ impl Client {
         Box::pin(self.authorize(&needs, &detail(operation))).await
     }
 
-    /// Records that the state machine has refused a write after all.
-    pub(super) fn record_refusal(&self, operation: &Operation, error: &Error) {
+    /// Records that the state machine has rejected a write after all.
+    pub(super) fn record_rejection(&self, operation: &Operation, error: &Error) {
         use AuthError::{EmptyUser, OldRevision, PermissionDenied};
         if let Some(auditor) = &self.identity.auditor
             && let Some(EmptyUser | OldRevision | PermissionDenied) = error.auth()
@@ -281,7 +281,7 @@ impl Client {
         outcome
     }
 
-    /// Checks a request on the latest state. Before it is refused, this node catches up: the
+    /// Checks a request on the latest state. Before it is rejected, this node catches up: the
     /// permission may just have been granted through another member.
     pub(crate) async fn check(&self, needs: &[Need]) -> Result<(), Error> {
         if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
@@ -318,7 +318,7 @@ impl Client {
         self.identity.caller != Caller::Node && self.auth_status().is_enabled
     }
 
-    /// Waits until this node has applied what is committed, for a request that would be refused
+    /// Waits until this node has applied what is committed, for a request that would be rejected
     /// now. Without a leader it does not wait, so that operators can still look at a broken cluster.
     /// Nor does it if too many requests wait already.
     pub(crate) async fn catch_up(&self) -> Result<(), Error> {

@@ -203,8 +203,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let node = Node::builder().data_dir(folder.path()).state_in_memory().start().await;
+        let directory = tempfile::tempdir().expect("a directory");
+        let node = Node::builder().data_dir(directory.path()).state_in_memory().start().await;
         let node = node.expect("the node starts");
         let client = node.client();
         client.add_user("root", None).await.expect("it is new");

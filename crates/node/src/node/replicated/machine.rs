@@ -99,8 +99,8 @@ impl<S: Replicated> StateMachine for Machine<S> {
 
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let applied = snapshot.meta().clone();
-        let refused = |why: String| StorageError::Refused {
-            folder: format!("the snapshot of entry {}", applied.position),
+        let rejected = |why: String| StorageError::Rejected {
+            directory: format!("the snapshot of entry {}", applied.position),
             why: format!(
                 "{why}: another version of this program wrote it; upgrade this node, or let \
                  `Replicated::restore` read it"
@@ -109,12 +109,12 @@ impl<S: Replicated> StateMachine for Machine<S> {
         let mut bytes = Vec::new();
         while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
             if chunk.file != FILE {
-                return Err(refused(format!("it holds an unknown file {:?}", chunk.file)));
+                return Err(rejected(format!("it holds an unknown file {:?}", chunk.file)));
             }
             bytes.extend_from_slice(&chunk.bytes);
         }
         let state = S::restore(&bytes)
-            .map_err(|error| refused(format!("the state in it cannot be decoded ({error})")))?;
+            .map_err(|error| rejected(format!("the state in it cannot be decoded ({error})")))?;
         self.change(|current| *current = Arc::new(state));
         *self.current.applied() = applied;
         self.install_unfinished = true;
@@ -140,8 +140,8 @@ fn command_in<S: Replicated>(entry: &Entry) -> Result<Option<S::Command>, Storag
     if entry.kind != EntryKind::COMMAND {
         return Ok(None);
     }
-    let unknown = |why: String| StorageError::Refused {
-        folder: format!("log entry {}", entry.position()),
+    let unknown = |why: String| StorageError::Rejected {
+        directory: format!("log entry {}", entry.position()),
         why: format!("{why}: a later version of this program wrote it; upgrade this node"),
     };
     if entry.format != FORMAT {
@@ -188,17 +188,17 @@ impl<S> Current<S> {
 
 impl<S: Replicated> MemberRecords for Reader<S> {
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, Error> {
-        let status = |(id, founder): (NodeId, member::Founder)| {
+        let status = |(id, initial_member): (NodeId, member::InitialMember)| {
             let has_joined = membership.members[&id].storage_id.is_some();
-            let name = match founder.name.is_empty() && has_joined {
+            let name = match initial_member.name.is_empty() && has_joined {
                 // A member that was added later has no name, so its id is shown.
                 true => format!("{id:x}"),
-                false => founder.name,
+                false => initial_member.name,
             };
             MemberStatus {
                 id,
                 name,
-                peer_urls: founder.peer_urls,
+                peer_urls: initial_member.peer_urls,
                 client_urls: Vec::new(),
                 is_learner: membership.is_learner(id),
             }

@@ -24,7 +24,7 @@ use super::builder::{LogLocation, NodeBuilder, StartError};
 use super::handle::MemberRecords as _;
 use super::launch::{RunningNode, StateFound};
 use super::space::DiskSpaceSource as _;
-use super::{folder, launch};
+use super::{directory, launch};
 use crate::driver::request::{NotDone, RequestError, Unknown};
 use crate::replica::{CallError, Ending, ReplicaHandle};
 use crate::runtime::NodeRuntime;
@@ -166,7 +166,7 @@ pub enum ReplicationError {
     NotDone(CallError),
     /// The request was not executed, and a retry would fail again.
     #[error("not done: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The request may have been executed, or may still be. Check before a retry.
     #[error(transparent)]
     Unknown(CallError),
@@ -177,7 +177,7 @@ impl From<CallError> for ReplicationError {
         match error {
             CallError::Request(RequestError::Unknown(_)) => ReplicationError::Unknown(error),
             CallError::Request(RequestError::NotDone(NotDone::TooLarge)) => {
-                ReplicationError::Refused(NotDone::TooLarge.to_string())
+                ReplicationError::Rejected(NotDone::TooLarge.to_string())
             }
             CallError::TooMany(_) | CallError::Request(RequestError::NotDone(_)) => {
                 ReplicationError::NotDone(error)
@@ -208,10 +208,12 @@ impl<S: Replicated> ReplicatedNode<S> {
             Ok(bytes)
         });
         let encoded = encoded.map_err(|error| {
-            ReplicationError::Refused(format!("the command cannot be encoded and decoded: {error}"))
+            ReplicationError::Rejected(format!(
+                "the command cannot be encoded and decoded: {error}"
+            ))
         })?;
         if encoded.len() > self.max_command_bytes {
-            return Err(ReplicationError::Refused(format!(
+            return Err(ReplicationError::Rejected(format!(
                 "the command has {} bytes, and {} are allowed: write less at once, or change \
                  `NodeBuilder::client_limits`",
                 encoded.len(),
@@ -292,12 +294,12 @@ impl<S: Replicated> ReplicatedNode<S> {
             // The new member could not join, and without it there would be no majority.
             let text = "this node does not listen for peers: start it with \
                         `NodeBuilder::listen_peer`";
-            return Err(ReplicationError::Refused(text.to_owned()));
+            return Err(ReplicationError::Rejected(text.to_owned()));
         }
         let error = match self.running.handle.change(change).await {
             Ok(changed) => return Ok(changed.member),
-            Err(ChangeFailure::Refused(refusal)) => {
-                return Err(ReplicationError::Refused(refusal.to_string()));
+            Err(ChangeFailure::Rejected(rejection)) => {
+                return Err(ReplicationError::Rejected(rejection.to_string()));
             }
             Err(ChangeFailure::Unknown) => RequestError::Unknown(Unknown::TimedOut),
             Err(ChangeFailure::NotMade) => RequestError::NotDone(NotDone::TimedOut),
@@ -316,7 +318,7 @@ impl<S: Replicated> ReplicatedNode<S> {
     }
 
     /// Stops the node: transfers the leadership if this node is the leader, answers all callers
-    /// that wait, and closes the connections. Then the data folder is free.
+    /// that wait, and closes the connections. Then the data directory is free.
     pub async fn stop(&self) -> Ending {
         self.running.stop().await
     }
@@ -325,13 +327,13 @@ impl<S: Replicated> ReplicatedNode<S> {
 /// The settings of a node with a state that the caller defines.
 impl<S: Replicated> NodeBuilder<S> {
     /// Keeps log and snapshots in memory too, for tests. Such a member must not be restarted, since
-    /// its votes are lost; the other members refuse it.
+    /// its votes are lost; the other members reject it.
     pub fn in_memory(mut self) -> Self {
         self.common.log = LogLocation::Memory;
         self
     }
 
-    /// Starts the node. With other [founders](NodeBuilder::founders), it listens for its peers at
+    /// Starts the node. With other [initial members](NodeBuilder::initial_members), it listens for its peers at
     /// its own address in that list, unless [`NodeBuilder::listen_peer`] sets another one. On
     /// return the node runs, but there may be no leader yet; writes and reads wait for one.
     ///
@@ -341,14 +343,14 @@ impl<S: Replicated> NodeBuilder<S> {
     pub async fn start(self) -> Result<ReplicatedNode<S>, StartError> {
         let NodeBuilder { mut common, special: initial } = self;
         let runtime = NodeRuntime::new()?;
-        if common.listen_peer.is_empty() && common.founders.len() > 1 {
-            let own = common.find_own_founder()?;
+        if common.listen_peer.is_empty() && common.initial_members.len() > 1 {
+            let own = common.find_own_initial_member()?;
             let find = move || own.peer_urls.iter().map(listen_address).collect();
             let addresses = runtime.blocking::<Vec<_>, StartError>(find).await?;
             common.listen_peer = addresses.into_iter().map(|address| (address, None)).collect();
         }
         let max_command_bytes = common.client_limits.request_bytes;
-        let disk = folder::disk_space(&common.data_dir, common.disk_reserve);
+        let disk = directory::disk_space(&common.data_dir, common.disk_reserve);
         let mut opened = launch::open(common, runtime).await?;
         opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
         let machine = Machine::new(initial, opened.bootstrap());

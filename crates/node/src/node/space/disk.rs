@@ -1,4 +1,4 @@
-//! The disk that the data folder is on: how much space is free, and the ballast, a file that
+//! The disk that the data directory is on: how much space is free, and the ballast, a file that
 //! reserves space for the node's own writes.
 //!
 //! To free the space of deleted data, the store merges files of the state: it writes new files
@@ -16,7 +16,7 @@ use raft_storage::files::{DiskSpace, Files, OsFiles};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// How much space a node keeps free on the file systems of its data folder.
+/// How much space a node keeps free on the file systems of its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskReserve {
     /// A twentieth of the file system, 256 MiB at most.
@@ -66,21 +66,21 @@ pub trait DiskSpaceSource: Send + Sync {
     }
 }
 
-/// Measures the file systems of the folders that exist.
-pub struct FolderDiskSpace {
-    /// The folders.
-    pub folders: Vec<PathBuf>,
-    /// The folder of the state.
+/// Measures the file systems of the directories that exist.
+pub struct DirectoryDiskSpace {
+    /// The directories.
+    pub directories: Vec<PathBuf>,
+    /// The directory of the state.
     pub state: PathBuf,
     /// The reserve on each of their file systems.
     pub reserve: DiskReserve,
 }
 
-impl DiskSpaceSource for FolderDiskSpace {
+impl DiskSpaceSource for DirectoryDiskSpace {
     fn disk_space(&self) -> io::Result<DiskSpace> {
         let mut least: Option<DiskSpace> = None;
-        for folder in &self.folders {
-            let disk_space = match DiskSpace::at(folder) {
+        for directory in &self.directories {
+            let disk_space = match DiskSpace::at(directory) {
                 Ok(disk_space) => disk_space,
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
@@ -101,7 +101,7 @@ impl DiskSpaceSource for FolderDiskSpace {
     }
 }
 
-/// The disk of the data folder.
+/// The disk of the data directory.
 pub struct Disk {
     reserve: DiskReserve,
     source: Arc<dyn DiskSpaceSource>,
@@ -135,12 +135,13 @@ impl SpaceReport {
     /// How many bytes may be deleted; `None` if there is enough space for any deletion. The space
     /// that merges need is left to them, because without merges deleted data would never be freed.
     pub fn free_for_deletions(&self) -> Option<u64> {
-        let bytes = self.free_for_merges().saturating_sub(self.merging) / WRITES_PER_DELETED_BYTE;
+        let bytes =
+            self.free_for_compactions().saturating_sub(self.merging) / WRITES_PER_DELETED_BYTE;
         Some(bytes).filter(|bytes| *bytes < MAX_TOUCHED_BYTES)
     }
 
     /// How many bytes merges may use.
-    pub fn free_for_merges(&self) -> u64 {
+    pub fn free_for_compactions(&self) -> u64 {
         self.free_for_state.unwrap_or(u64::MAX)
     }
 
@@ -182,7 +183,7 @@ impl Disk {
             // Half of the reserve is left to the log.
             space.free_for_state = Some(of_state.free_bytes.saturating_sub(reserve / 2));
         }
-        let merging = state.keep_merges_within(space.free_for_merges());
+        let merging = state.keep_compactions_within(space.free_for_compactions());
         if reserve > 0 {
             space.merging = *merging.as_ref().unwrap_or(&0);
             space.temporary =
@@ -210,7 +211,7 @@ impl Disk {
     }
 
     /// Deletes the ballast if the disk is nearly full. To be called before log and state are
-    /// opened, since that may need the space. Never creates a ballast, since the folder may turn
+    /// opened, since that may need the space. Never creates a ballast, since the directory may turn
     /// out to belong to another node.
     pub fn free_space_for_opening(&mut self) {
         let Ok(disk_space) = self.source.disk_space() else { return };
@@ -272,7 +273,7 @@ impl Disk {
 /// Removes the limit on merges, for a state whose disk is unknown. A failure is retried at the next
 /// check.
 pub fn allow_all_merges(state: &dyn StateStore) {
-    let _ = state.keep_merges_within(u64::MAX);
+    let _ = state.keep_compactions_within(u64::MAX);
 }
 
 /// Sends requests to the thread that checks the disk. The thread ends when this is dropped.
@@ -289,16 +290,16 @@ impl DiskThread {
 
 const BALLAST: &str = "ballast";
 
-/// A file in the data folder that reserves disk space and has no contents. It may be deleted at any
+/// A file in the data directory that reserves disk space and has no contents. It may be deleted at any
 /// time, also by hand.
 pub struct Ballast {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Ballast {
-    /// The ballast in this folder, which may not exist yet.
-    pub fn new(folder: &Path) -> Ballast {
-        Ballast { folder: folder.to_owned() }
+    /// The ballast in this directory, which may not exist yet.
+    pub fn new(directory: &Path) -> Ballast {
+        Ballast { directory: directory.to_owned() }
     }
 
     /// Its size in bytes; 0 if it does not exist.
@@ -307,7 +308,7 @@ impl Ballast {
     ///
     /// If the disk reports an error.
     pub fn bytes(&self) -> io::Result<u64> {
-        match fs::metadata(self.folder.join(BALLAST)) {
+        match fs::metadata(self.directory.join(BALLAST)) {
             Ok(found) => Ok(found.len()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
@@ -321,7 +322,7 @@ impl Ballast {
     /// If there is not enough space. Then there is no ballast.
     pub fn create(&self, bytes: u64) -> io::Result<()> {
         self.delete()?;
-        let files = OsFiles::new(&self.folder)?;
+        let files = OsFiles::new(&self.directory)?;
         let file = files.create(BALLAST)?;
         file.preallocate(bytes).inspect_err(|_| {
             // The first error is returned. The next check finds what is left of the file.
@@ -335,7 +336,7 @@ impl Ballast {
     ///
     /// If the disk reports an error.
     pub fn delete(&self) -> io::Result<()> {
-        match fs::remove_file(self.folder.join(BALLAST)) {
+        match fs::remove_file(self.directory.join(BALLAST)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -359,12 +360,15 @@ mod tests {
     }
 
     #[test]
-    fn missing_folders_are_skipped() {
+    fn missing_directories_are_skipped() {
         let temp = tempfile::tempdir().unwrap();
         let (here, missing) = (temp.path().to_owned(), temp.path().join("missing"));
         let state = missing.clone();
-        let of =
-            |folders| FolderDiskSpace { folders, state: state.clone(), reserve: DiskReserve::Auto };
+        let of = |directories| DirectoryDiskSpace {
+            directories,
+            state: state.clone(),
+            reserve: DiskReserve::Auto,
+        };
         assert!(of(vec![here.clone()]).disk_space().is_ok());
         assert!(of(vec![here.clone()]).state_disk_space().is_ok(), "the state is in memory");
         assert!(of(vec![here, missing.clone()]).disk_space().is_ok());
@@ -434,11 +438,11 @@ mod tests {
             space.free_for_state = space.free_for_state.map(|free| free - bytes);
             space.merging += bytes;
         }
-        assert_eq!((space.free_for_merges(), space.merging), (650, 650));
+        assert_eq!((space.free_for_compactions(), space.merging), (650, 650));
     }
 
     /// The state has its own file system. Holds the free bytes there, and those of the other
-    /// folders.
+    /// directories.
     struct SeparateStateDisk {
         others: u64,
         state: u64,
@@ -461,13 +465,13 @@ mod tests {
             let (reserve, ballast) = (DiskReserve::Bytes(64), Ballast::new(temp.path()));
             let source = Arc::new(SeparateStateDisk { others, state: state_bytes });
             let space = Disk::new(reserve, source, ballast).check(&*state(), 100);
-            (space.disk_space.unwrap().free_bytes, space.temporary, space.free_for_merges())
+            (space.disk_space.unwrap().free_bytes, space.temporary, space.free_for_compactions())
         };
         assert_eq!(check(150, 1032), (150, 0, 1000));
         assert_eq!(
             check(150, 332),
             (332, 200, 300),
-            "332 - 200 bytes are less than the 150 bytes of the other folders"
+            "332 - 200 bytes are less than the 150 bytes of the other directories"
         );
     }
 

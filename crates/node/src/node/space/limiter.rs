@@ -1,4 +1,4 @@
-//! Refuses writes for which there is not enough disk space.
+//! Rejects writes for which there is not enough disk space.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -14,17 +14,17 @@ const UNKNOWN: u64 = u64::MAX;
 /// [`SpaceMonitor`](super::SpaceMonitor) stores here. This costs two atomic operations.
 #[derive(Debug)]
 pub struct SpaceLimiter {
-    refuses_puts: AtomicBool,
+    rejects_puts: AtomicBool,
     /// How many more bytes may be put before the next check.
     puttable: AtomicU64,
     /// How many more bytes may be deleted before the next check.
     deletable: AtomicU64,
-    /// The largest put that was refused since the last check because `puttable` was too small.
-    refused: AtomicU64,
+    /// The largest put that was rejected since the last check because `puttable` was too small.
+    rejected: AtomicU64,
     /// The free space on the disk at the last check, in bytes.
     free: AtomicU64,
     /// How many of these bytes the store may use while it merges files of the state.
-    free_for_merges: AtomicU64,
+    free_for_compactions: AtomicU64,
     /// Whether this node needs a snapshot that does not fit on the disk.
     lacks_space_for_snapshot: AtomicBool,
     /// Wakes the monitor for a check before its pause ends.
@@ -36,15 +36,15 @@ pub struct SpaceLimiter {
 }
 
 impl SpaceLimiter {
-    /// Refuses nothing until the first check is finished.
+    /// Rejects nothing until the first check is finished.
     pub fn new() -> SpaceLimiter {
         SpaceLimiter {
-            refuses_puts: AtomicBool::new(false),
+            rejects_puts: AtomicBool::new(false),
             puttable: AtomicU64::new(UNKNOWN),
             deletable: AtomicU64::new(UNKNOWN),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             free: AtomicU64::new(UNKNOWN),
-            free_for_merges: AtomicU64::new(UNKNOWN),
+            free_for_compactions: AtomicU64::new(UNKNOWN),
             lacks_space_for_snapshot: AtomicBool::new(false),
             request: Notify::new(),
             begun: AtomicU64::new(0),
@@ -61,11 +61,11 @@ impl SpaceLimiter {
         if bytes == 0 {
             return Ok(());
         }
-        if self.refuses_puts.load(Ordering::Relaxed) {
+        if self.rejects_puts.load(Ordering::Relaxed) {
             return Err(KvError::NoSpace);
         }
         if !take(&self.puttable, bytes) {
-            self.refused.fetch_max(bytes, Ordering::Relaxed);
+            self.rejected.fetch_max(bytes, Ordering::Relaxed);
             self.request.notify_one();
             return Err(KvError::NoSpace);
         }
@@ -105,8 +105,8 @@ impl SpaceLimiter {
     }
 
     /// How many bytes merges could use at the last check.
-    pub fn free_for_merges(&self) -> u64 {
-        self.free_for_merges.load(Ordering::Relaxed)
+    pub fn free_for_compactions(&self) -> u64 {
+        self.free_for_compactions.load(Ordering::Relaxed)
     }
 
     /// Whether this node needs a snapshot that does not fit on the disk.
@@ -126,13 +126,13 @@ impl SpaceLimiter {
 
     /// Stores the result of the check that began last. `puttable` may be [`u64::MAX`] for no
     /// limit.
-    pub fn finish_check(&self, refuses_puts: bool, puttable: u64, disk: &SpaceReport) {
+    pub fn finish_check(&self, rejects_puts: bool, puttable: u64, disk: &SpaceReport) {
         let free = disk.disk_space.map_or(UNKNOWN, |disk_space| disk_space.free_bytes);
         self.free.store(free, Ordering::Relaxed);
-        self.free_for_merges.store(disk.free_for_merges(), Ordering::Relaxed);
+        self.free_for_compactions.store(disk.free_for_compactions(), Ordering::Relaxed);
         self.puttable.store(puttable, Ordering::Relaxed);
         self.deletable.store(disk.free_for_deletions().unwrap_or(UNKNOWN), Ordering::Relaxed);
-        self.refuses_puts.store(refuses_puts, Ordering::Relaxed);
+        self.rejects_puts.store(rejects_puts, Ordering::Relaxed);
         self.finished.send_replace(self.begun.load(Ordering::Relaxed));
     }
 
@@ -146,10 +146,10 @@ impl SpaceLimiter {
         self.request.notified().await;
     }
 
-    /// The size of the largest put that was refused since the last call because too little was
+    /// The size of the largest put that was rejected since the last call because too little was
     /// left; 0 if none was.
-    pub fn take_refused(&self) -> u64 {
-        self.refused.swap(0, Ordering::Relaxed)
+    pub fn take_rejected(&self) -> u64 {
+        self.rejected.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -195,16 +195,16 @@ mod tests {
         assert_eq!(limiter.admit_put(u64::MAX), Ok(()), "there is no limit yet");
         limiter.finish_check(false, 100, &SpaceReport::default());
         assert_eq!(limiter.admit_put(60), Ok(()));
-        assert_eq!(limiter.take_refused(), 0);
+        assert_eq!(limiter.take_rejected(), 0);
         assert_eq!(limiter.admit_put(60), Err(KvError::NoSpace));
-        assert_eq!((limiter.take_refused(), limiter.take_refused()), (60, 0));
+        assert_eq!((limiter.take_rejected(), limiter.take_rejected()), (60, 0));
         assert_eq!(limiter.admit_put(40), Ok(()), "a smaller one fits");
         let disk_space = Some(DiskSpace { free_bytes: 7, total_bytes: 9 });
         assert!(!limiter.limits_deletions());
         limiter.finish_check(true, 100, &SpaceReport { disk_space, ..SpaceReport::default() });
         assert_eq!(limiter.admit_put(1), Err(KvError::NoSpace));
         assert_eq!(limiter.admit_put(0), Ok(()), "it puts nothing");
-        assert_eq!(limiter.take_refused(), 0);
+        assert_eq!(limiter.take_rejected(), 0);
         assert_eq!(limiter.free_bytes(), Some(7));
     }
 }

@@ -1,15 +1,15 @@
-//! Refuses puts before the disk is full.
+//! Rejects puts before the disk is full.
 //!
-//! A node that cannot write its log ends, so clients must be refused earlier. The
-//! [`SpaceMonitor`] checks the file systems of the data folder four times a second, and more
+//! A node that cannot write its log ends, so clients must be rejected earlier. The
+//! [`SpaceMonitor`] checks the file systems of the data directory four times a second, and more
 //! often when they are nearly full:
 //!
 //! ```text
 //!   free space                 what happens
 //!   ─────────────────────────────────────────────────────────────────────────────────
 //!   2 × reserve + temporary    enough: the alarm is cleared
-//!   below reserve + temporary  this node refuses puts immediately and raises the alarm NOSPACE;
-//!                              then all members refuse them. Reads, deletions and
+//!   below reserve + temporary  this node rejects puts immediately and raises the alarm NOSPACE;
+//!                              then all members reject them. Reads, deletions and
 //!                              compactions continue
 //!   below a quarter of the     the ballast, a file of half the reserve, is deleted: this
 //!     reserve                  leaves space for the node's own log entries
@@ -20,7 +20,7 @@
 //!
 //! - A merge of the state's files writes the new files before it deletes the old ones. The store
 //!   starts no merge that does not fit
-//!   ([`keep_merges_within`](raft_storage::StateStore::keep_merges_within)).
+//!   ([`keep_compactions_within`](raft_storage::StateStore::keep_compactions_within)).
 //! - A deletion writes what it deletes as history, which a compaction removes later. Without
 //!   space for that, nobody could delete the data that fills the disk.
 //!
@@ -31,11 +31,11 @@
 //! quota, and cleared when the state takes at most nine tenths of it.
 //!
 //! A node that needs a snapshot gets no log entries until the snapshot is installed. So it clears
-//! its alarm, refuses puts of its own clients only, and frees space: it takes another snapshot of
+//! its alarm, rejects puts of its own clients only, and frees space: it takes another snapshot of
 //! its own state and merges the state's files.
 //!
 //! [`SpaceAlarm`] decides when to raise and to clear the alarm. The alarm is a command in the log,
-//! so it survives restarts. The [`SpaceLimiter`] refuses puts before they are proposed, so that
+//! so it survives restarts. The [`SpaceLimiter`] rejects puts before they are proposed, so that
 //! clients who retry do not fill the log.
 
 mod disk;
@@ -51,7 +51,7 @@ use kv_statemachine::{AlarmRequest, Operation};
 use super::client::Client;
 use super::observer::{NodeObserver, SnapshotOffer};
 
-pub use disk::{Ballast, Disk, DiskReserve, DiskSpaceSource, FolderDiskSpace, SpaceReport};
+pub use disk::{Ballast, DirectoryDiskSpace, Disk, DiskReserve, DiskSpaceSource, SpaceReport};
 pub use limiter::SpaceLimiter;
 
 use disk::{DiskThread, allow_all_merges};
@@ -69,7 +69,7 @@ const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SpaceMonitor {
     client: Client,
     observer: Arc<NodeObserver>,
-    /// `None` if the log is not in the data folder.
+    /// `None` if the log is not in the data directory.
     disk: Option<DiskThread>,
     quota: Option<u64>,
     alarm: SpaceAlarm,
@@ -134,7 +134,7 @@ impl SpaceMonitor {
             reserve: disk.reserve,
             temporary: disk.temporary,
             state: inner.store.size_bytes(),
-            refused: inner.space.take_refused(),
+            rejected: inner.space.take_rejected(),
             quota: self.quota,
         };
         let offer = self.observer.take_snapshot_offer();
@@ -193,7 +193,7 @@ impl Drop for SpaceMonitor {
     }
 }
 
-/// Logs why puts are refused, or that they are accepted again.
+/// Logs why puts are rejected, or that they are accepted again.
 fn log_shortage(shortage: Option<Shortage>, space: &SpaceUsage) {
     let SpaceUsage { free: free_bytes, state: state_bytes, .. } = *space;
     match shortage {
@@ -202,13 +202,13 @@ fn log_shortage(shortage: Option<Shortage>, space: &SpaceUsage) {
             reserve_bytes = space.reserve,
             temporary_bytes = space.temporary,
             state_bytes,
-            "the disk is nearly full: puts are refused; free space on it, or delete keys and \
+            "the disk is nearly full: puts are rejected; free space on it, or delete keys and \
              compact"
         ),
         Some(Shortage::Quota) => tracing::warn!(
             state_bytes,
             quota_bytes = space.quota,
-            "the state has reached its quota: puts are refused; delete keys and compact, or start \
+            "the state has reached its quota: puts are rejected; delete keys and compact, or start \
              all members with a larger --quota-backend-bytes"
         ),
         None => tracing::info!(free_bytes, state_bytes, "enough space again"),

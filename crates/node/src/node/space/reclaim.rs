@@ -1,5 +1,5 @@
 //! Frees disk space: defragmentation of the state, and snapshots that replace older ones. Both run
-//! on request, or when clients are refused for lack of space.
+//! on request, or when clients are rejected for lack of space.
 
 use std::sync::Arc;
 use std::thread;
@@ -28,7 +28,7 @@ impl Client {
     /// Frees the disk space that this node's state uses for overwritten, deleted and compacted
     /// data. Reads and writes continue meanwhile. This takes several times as long as writing the
     /// state. It continues if the returned future is dropped; a second call waits for the first. On
-    /// return the space is free, and puts that were refused for lack of space are accepted again.
+    /// return the space is free, and puts that were rejected for lack of space are accepted again.
     ///
     /// # Errors
     ///
@@ -49,21 +49,21 @@ impl Client {
     fn defragment_blocking(&self) -> Result<(), Error> {
         let inner = &self.inner;
         let before = inner.store.size_bytes();
-        let mut free_before = self.free_for_merges();
+        let mut free_before = self.free_for_compactions();
         // Whether this many bytes are free. The store asks before it writes the next part.
         let mut has_room = |bytes| {
-            let free = self.free_for_merges();
+            let free = self.free_for_compactions();
             if free < bytes || free.saturating_add(MAX_KEPT_BYTES) < free_before {
                 self.renew_snapshot();
-                free_before = self.free_for_merges();
+                free_before = self.free_for_compactions();
             }
-            !inner.replica.has_ended() && self.free_for_merges() >= bytes
+            !inner.replica.has_ended() && self.free_for_compactions() >= bytes
         };
         let done = inner.store.reclaim(&mut has_room);
         let done = done.map_err(|error| Error::Storage(error.to_string()))?;
         self.renew_snapshot();
         // Check the disk, so that puts are accepted again before this returns.
-        self.free_for_merges();
+        self.free_for_compactions();
         let after = inner.store.size_bytes();
         tracing::info!(before_bytes = before, after_bytes = after, done, "space given back");
         match done {
@@ -75,9 +75,9 @@ impl Client {
 
     /// Checks the disk, and returns how many bytes the store may use while it merges files of the
     /// state.
-    fn free_for_merges(&self) -> u64 {
+    fn free_for_compactions(&self) -> u64 {
         self.inner.runtime.block_on(self.inner.space.check_now());
-        self.inner.space.free_for_merges()
+        self.inner.space.free_for_compactions()
     }
 
     /// Takes a snapshot and waits for it. It replaces the previous snapshot, which keeps files that
@@ -99,7 +99,7 @@ impl Client {
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// Defragments the state while clients are refused for lack of space. Usually, only a compaction of
+/// Defragments the state while clients are rejected for lack of space. Usually, only a compaction of
 /// the history makes space that can be freed. So there is an attempt right after each compaction.
 /// There are further attempts only after pauses, and only if much space can be freed.
 pub struct AutoDefragmentation {
@@ -164,7 +164,7 @@ fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
     state.bytes_in_use(&view.row_counts()).is_ok_and(|in_use| in_use < size / 10 * 9)
 }
 
-/// While puts are refused, the pause between two snapshots doubles, from the first value to
+/// While puts are rejected, the pause between two snapshots doubles, from the first value to
 /// [`LONGEST_PAUSE`].
 const FIRST_RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -174,7 +174,7 @@ const FIRST_RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 pub struct SnapshotRenewal {
     /// The largest free space since the last renewal, in bytes.
     most_free: u64,
-    /// When to take the next one while puts are refused.
+    /// When to take the next one while puts are rejected.
     next: Option<Instant>,
     backoff: Backoff,
 }
@@ -188,7 +188,7 @@ impl Default for SnapshotRenewal {
 
 impl SnapshotRenewal {
     /// Takes a snapshot each time the free space has shrunk by the size of the reserve, and
-    /// repeatedly while puts are refused.
+    /// repeatedly while puts are rejected.
     pub fn begin_if_due(
         &mut self,
         client: &Client,
@@ -199,7 +199,7 @@ impl SnapshotRenewal {
         let inner = &client.inner;
         let is_due = self.take_due(reserve, disk_space.free_bytes, is_space_short, Instant::now());
         // A snapshot of a state in memory needs space for the whole state.
-        if is_due && inner.store.snapshot_bytes() <= inner.space.free_for_merges() {
+        if is_due && inner.store.snapshot_bytes() <= inner.space.free_for_compactions() {
             inner.replica.reclaim_space(is_space_short);
         }
     }
@@ -257,7 +257,7 @@ mod tests {
             !due(950, false, 0) && !due(851, false, 0),
             "it is compared with the largest free space since"
         );
-        assert!(due(850, true, 0), "clients are refused from now on");
+        assert!(due(850, true, 0), "clients are rejected from now on");
         assert!(!due(850, true, 0) && due(850, true, 1));
         assert!(!due(850, true, 2) && due(850, true, 3));
         assert!(!due(850, false, 100));

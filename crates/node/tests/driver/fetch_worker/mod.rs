@@ -312,10 +312,10 @@ fn a_damaged_snapshot_is_reported_as_unreadable() {
 /// The core requests a new transfer as soon as it receives a message from the peer. The worker
 /// must not offer the snapshot each time.
 #[test]
-fn a_peer_that_refuses_snapshots_is_offered_them_less_and_less_often() {
+fn a_peer_that_rejects_snapshots_is_offered_them_less_and_less_often() {
     let mut sender = Fixture::new(1);
     sender.take_snapshot(20);
-    // Requests a transfer, which the peer refuses. Returns whether the worker offered the snapshot
+    // Requests a transfer, which the peer rejects. Returns whether the worker offered the snapshot
     // to the peer. There is a request every 100 ms.
     let mut request_transfer = |number: u64, item: Option<FetchItem>| {
         let now = Time(number * 100_000);
@@ -325,8 +325,8 @@ fn a_peer_that_refuses_snapshots_is_offered_them_less_and_less_often() {
         let is_offered = !sender.frames(SENDER).is_empty();
         if is_offered {
             let (id, progress) = (id(number), Progress::Failed);
-            let refusal = SnapshotProgress { id, chunks: 0, progress };
-            sender.run_with(now, FetchItem::Progress(RECEIVER, refusal));
+            let rejection = SnapshotProgress { id, chunks: 0, progress };
+            sender.run_with(now, FetchItem::Progress(RECEIVER, rejection));
         }
         let (id, delivery) = (id(number), Delivery::Failed);
         let failed = Event::SnapshotSent { to: RECEIVER, id, delivery };

@@ -88,7 +88,7 @@ impl Cluster {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.incarnation = Incarnation(node.incarnation.0 + 1);
         let raft = Config { limits, ..Config::new(id, node.incarnation) };
-        // In reality the storage id is a random number in the data folder. Here it is the id of the
+        // In reality the storage id is a random number in the data directory. Here it is the id of the
         // node.
         let mut config = DriverConfig { storage_id: Some(id.0), ..DriverConfig::new(raft) };
         config.limits.admitted_requests = ADMITTED_REQUESTS;
@@ -230,12 +230,12 @@ impl Cluster {
     fn known_leader(&self) -> Option<NodeId> {
         let running = self.nodes.values().filter_map(|node| node.driver.as_ref());
         let statuses: Vec<_> = running.map(|driver| driver.status()).collect();
-        let newest = statuses.iter().max_by_key(|status| status.ballot.term)?;
+        let newest = statuses.iter().max_by_key(|status| status.hard_state.term)?;
         let leads = statuses
             .iter()
             .any(|status| Some(status.id) == newest.leader && status.role == RoleName::Leader);
         let agreed = statuses.iter().all(|status| {
-            status.leader == newest.leader && status.ballot.term == newest.ballot.term
+            status.leader == newest.leader && status.hard_state.term == newest.hard_state.term
         });
         newest.leader.filter(|_| leads && agreed)
     }

@@ -72,9 +72,9 @@ impl Disks {
     pub fn damage_snapshots(&self) {
         let files = &self.snapshots;
         let own = files.list("").expect("the disk works");
-        for folder in own.iter().filter(|name| name.starts_with("own-")) {
-            for file in files.list(folder).expect("the disk works") {
-                let path = format!("{folder}/{file}");
+        for directory in own.iter().filter(|name| name.starts_with("own-")) {
+            for file in files.list(directory).expect("the disk works") {
+                let path = format!("{directory}/{file}");
                 let first = files.contents(&path).expect("the disk works")[0];
                 files.damage(&path, 0, &[!first]).expect("the disk works");
             }

@@ -52,7 +52,7 @@ async fn compare(flags: &str) {
     assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-/// Whether Balsa refuses a request with this error on purpose, while etcd answers otherwise.
+/// Whether Balsa rejects a request with this error on purpose, while etcd answers otherwise.
 fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     let method = line.split(' ').next().unwrap_or_default();
     match (caller, method) {
@@ -145,14 +145,14 @@ async fn users_move_from_etcd_to_balsa_and_back() {
             {restore} db --name n1 --data-dir {user}1 --initial-cluster n1={url} \
                 --initial-advertise-peer-urls {url}"
         );
-        backups::succeed(cluster.folder(), &script);
+        backups::succeed(cluster.directory(), &script);
         backups::stop(&mut cluster);
-        backups::use_folders(&mut cluster, &program, user);
+        backups::use_dirs(&mut cluster, &program, user);
         cluster.start().expect("it starts");
         cluster.wait_for_log_lines(0, &["serving client traffic"], starts).await;
         let anonymous = Caller::at(&cluster, 0).await;
-        anonymous.is_refused("Range {key: app/1}", "user name is empty").await;
-        anonymous.login(user).await.is_refused("Range {key: app/1}", "permission denied").await;
+        anonymous.is_rejected("Range {key: app/1}", "user name is empty").await;
+        anonymous.login(user).await.is_rejected("Range {key: app/1}", "permission denied").await;
         anonymous.login("ann").await.run("Range {key: app/1}").await;
         root = anonymous.login("root").await;
         assert_eq!(ask(root.clone()).await, expected);

@@ -18,27 +18,27 @@ const READ: &str = "Range {key: app/k}";
 const DENIED: &str = "permission denied";
 const INVALID: &str = "invalid auth token";
 
-/// Runs a command in a folder. Returns all its output.
-fn shell(folder: &Path, command: &str) -> String {
-    let output = Command::new("sh").args(["-c", command]).current_dir(folder).output();
+/// Runs a command in a directory. Returns all its output.
+fn shell(directory: &Path, command: &str) -> String {
+    let output = Command::new("sh").args(["-c", command]).current_dir(directory).output();
     let output = output.expect("there is a shell");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_method_refuses_callers_without_a_valid_token() {
+async fn every_method_rejects_callers_without_a_valid_token() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
     // `against_etcd` has these three, and users who lack permissions.
     let is_open = |name: &&str| ["Authenticate", "AuthStatus", "Watch"].contains(name);
     for name in METHODS.iter().map(|method| method.name()).filter(|name| !is_open(name)) {
-        anonymous.is_refused(&format!("{name} {{}}"), "user name is empty").await;
-        anonymous.with_token("a.99999").is_refused(&format!("{name} {{}}"), INVALID).await;
+        anonymous.is_rejected(&format!("{name} {{}}"), "user name is empty").await;
+        anonymous.with_token("a.99999").is_rejected(&format!("{name} {{}}"), INVALID).await;
     }
-    anonymous.login("ann").await.is_refused("Prefixes {}", DENIED).await;
+    anonymous.login("ann").await.is_rejected("Prefixes {}", DENIED).await;
     let curl = format!("curl -s --noproxy '*' -w %{{http_code}} {}", cluster.endpoints()[0]);
     for page in ["health", "livez", "readyz", "version", "metrics"] {
-        assert!(shell(cluster.folder(), &format!("{curl}/{page}")).ends_with("200"), "{page}");
+        assert!(shell(cluster.directory(), &format!("{curl}/{page}")).ends_with("200"), "{page}");
     }
 }
 
@@ -63,11 +63,11 @@ async fn no_request_reaches_beyond_the_granted_keys() {
         LeaseTimeToLive {ID: 1, keys: true}
         Unlock {key: secret}
         UserGrantRole {user: ann, role: root}";
-    ann.is_refused(attacks, DENIED).await;
+    ann.is_rejected(attacks, DENIED).await;
     let after = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
     // The clock of long leases may have made a tick.
     let index = |index: Value| index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("one");
-    assert!(index(after) <= index(before) + 1, "refused writes are not in the log");
+    assert!(index(after) <= index(before) + 1, "rejected writes are not in the log");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +86,7 @@ async fn the_checks_of_the_leases_in_a_transaction_are_limited() {
     };
     root.run(&puts(110)).await;
     ann.run(&puts(50)).await;
-    ann.is_refused(&puts(110), "request is too large").await;
+    ann.is_rejected(&puts(110), "request is too large").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +166,7 @@ async fn a_token_ends_with_its_password_and_its_user() {
             ann.run(READ).await;
             root.run(change).await;
             Caller::at(&cluster, 1).await.run("AuthStatus {}").await;
-            ann.is_refused("Range {key: app/k}\nPut {key: w}\nUserList {}\nStatus {}", why).await;
+            ann.is_rejected("Range {key: app/k}\nPut {key: w}\nUserList {}\nStatus {}", why).await;
         }
     }
 }
@@ -179,21 +179,22 @@ async fn a_restart_keeps_the_users_and_no_disk_has_a_token_or_a_password() {
     root.run("Authenticate {name: findable, password: unfindable}").await;
     cluster.kill_node(0);
     let token = root.token.expect("it has one");
-    let files_with =
-        |text: &str| shell(cluster.folder(), &format!("grep -rlF --exclude='*ballast*' {text} ."));
+    let files_with = |text: &str| {
+        shell(cluster.directory(), &format!("grep -rlF --exclude='*ballast*' {text} ."))
+    };
     assert_ne!(files_with("findable"), "");
     assert_eq!([files_with("unfindable"), files_with(&token[..32])], ["", ""]);
 
     cluster.process(0).start().expect("it starts");
     cluster.wait_for_log_lines(0, &["ready to serve client requests"], 2).await;
     let anonymous = Caller::at(&cluster, 0).await;
-    anonymous.is_refused(READ, "user name is empty").await;
-    anonymous.with_token(&token).is_refused(READ, INVALID).await;
+    anonymous.is_rejected(READ, "user name is empty").await;
+    anonymous.with_token(&token).is_rejected(READ, INVALID).await;
     anonymous.login("ann").await.run(READ).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forged_jwts_are_refused() {
+async fn forged_jwts_are_rejected() {
     let mut cluster = unstarted(&balsa(), 1, HS256);
     let anonymous = start_with_users(&mut cluster).await;
     let now = get_current_timestamp();
@@ -221,7 +222,7 @@ async fn forged_jwts_are_refused() {
         with("revision", Value::Null),
         with("username", "".into()),
     ] {
-        anonymous.with_token(&forged).is_refused("Range {key: a}\nUserList {}", INVALID).await;
+        anonymous.with_token(&forged).is_rejected("Range {key: a}\nUserList {}", INVALID).await;
     }
 }
 
@@ -235,13 +236,13 @@ async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
         ("EdDSA", "genpkey -algorithm ed25519", "pkey -pubout -in"),
         ("HS256", "rand -hex 8", ""),
     ] {
-        let keys = tempfile::tempdir().expect("a folder");
-        let folder = keys.path().display();
-        let mut flag = format!("--auth-token=jwt,sign-method={method},priv-key={folder}/key");
+        let keys = tempfile::tempdir().expect("a directory");
+        let directory = keys.path().display();
+        let mut flag = format!("--auth-token=jwt,sign-method={method},priv-key={directory}/key");
         println!("{}", shell(keys.path(), &format!("openssl {make_key} >key")));
         if !public.is_empty() {
             println!("{}", shell(keys.path(), &format!("openssl {public} key >public")));
-            flag += &format!(",pub-key={folder}/public");
+            flag += &format!(",pub-key={directory}/public");
         }
         let mut token = None;
         for program in [balsa(), etcd_tools().join("etcd"), balsa()] {
@@ -275,7 +276,7 @@ async fn a_certificate_is_a_user_only_for_grpc_and_only_with_the_flag() {
             ("client", format!("{curl} -H 'Authorization: {token}'"), "revision"),
         ] {
             let command = format!("{command} --cacert ca.pem --cert {cert}.pem --key {cert}.key");
-            let output = shell(cluster.folder(), &command);
+            let output = shell(cluster.directory(), &command);
             assert!(output.contains(expected), "{flags}: {command}: {output}");
         }
     }
@@ -287,11 +288,11 @@ async fn the_audit_log_says_who_did_what() {
     let anonymous = start_with_users(&mut cluster).await;
     let ann = anonymous.login("ann").await;
     ann.run("Put {key: \"app/\\n\", value: hidden}\nMemberList {}").await;
-    ann.is_refused("Range {key: a, range_end: z}", DENIED).await;
-    anonymous.is_refused("Put {key: k}\nAuthenticate {name: root, password: hidden}", "").await;
-    ann.is_refused("Put {}", "key is not provided").await;
+    ann.is_rejected("Range {key: a, range_end: z}", DENIED).await;
+    anonymous.is_rejected("Put {key: k}\nAuthenticate {name: root, password: hidden}", "").await;
+    ann.is_rejected("Put {}", "key is not provided").await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("it stops");
-    let log = std::fs::read_to_string(cluster.folder().join("audit")).expect("it is written");
+    let log = std::fs::read_to_string(cluster.directory().join("audit")).expect("it is written");
     assert!(!log.contains("hidden"));
     let describe = |line| {
         let line: Value = serde_json::from_str(line).expect("each line is JSON");
@@ -333,7 +334,7 @@ async fn a_member_that_is_behind_passes_on_no_change_of_members() {
         anonymous.run("Status {}\nStatus {}").await;
         (0..2).for_each(|node| cluster.process(node).resume().expect("it runs"));
     };
-    tokio::join!(anonymous.is_refused(&change, "user name is empty"), resume);
+    tokio::join!(anonymous.is_rejected(&change, "user name is empty"), resume);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,13 +343,13 @@ async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
     let anonymous = start_with_users(&mut cluster).await;
     let root = anonymous.login("root").await;
     let long = "x".repeat(500_000);
-    anonymous.is_refused(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
+    anonymous.is_rejected(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
 
     let (mut sockets, mut watches) = (Vec::new(), Vec::new());
     for path in ["kv/put", "auth/authenticate"].repeat(80) {
         let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
         let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: 999999");
-        // An error means that it is refused already.
+        // An error means that it is rejected already.
         let _ = socket.write_all(format!("{head}\r\n\r\n{{\"name\":\"{long}").as_bytes()).await;
         sockets.push(socket);
     }
@@ -367,7 +368,7 @@ async fn the_jwt_of_a_deleted_user_has_the_limits_of_anonymous_calls() {
     let ann = anonymous.login("ann").await;
     anonymous.login("root").await.run("UserDelete {name: ann}").await;
     let long = "x".repeat(10_000);
-    ann.is_refused(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
+    ann.is_rejected(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,10 +46,10 @@ static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
 const HS256: &str = "--auth-token=jwt,sign-method=HS256,priv-key=@/secret";
 const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 
-/// A cluster in which logins are cheap. In the flags, `@` stands for its folder.
+/// A cluster in which logins are cheap. In the flags, `@` stands for its directory.
 fn unstarted(program: &Path, nodes: usize, flags: &str) -> TestCluster {
     let mut cluster = TestCluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
-    std::fs::write(cluster.folder().join("secret"), SECRET).expect("the folder is writable");
+    std::fs::write(cluster.directory().join("secret"), SECRET).expect("the directory is writable");
     (0..nodes).for_each(|node| cluster.add_flags(node, flags));
     cluster
 }
@@ -94,8 +94,8 @@ impl Caller {
         }
     }
 
-    /// Sends a request for each line. All must be refused for this reason.
-    async fn is_refused(&self, script: &str, why: &str) {
+    /// Sends a request for each line. All must be rejected for this reason.
+    async fn is_rejected(&self, script: &str, why: &str) {
         for line in lines(script) {
             let answer = self.call(line).await;
             assert!(answer.as_ref().is_err_and(|error| error.contains(why)), "{line}: {answer:?}");

@@ -1,8 +1,8 @@
 /*
  * A library for LD_PRELOAD that changes the wall clock of a program. The variable
- * CLOCK_SHIFT names a folder. The file `seconds` in it says by how many seconds the clock
+ * CLOCK_SHIFT names a directory. The file `seconds` in it says by how many seconds the clock
  * is wrong. When the program has read a wrong time, the library creates a file in this
- * folder, with the process id as its name. Monotonic clocks are not changed.
+ * directory, with the process id as its name. Monotonic clocks are not changed.
  *
  * The functions use system calls directly, so that they do not call themselves.
  */
@@ -23,12 +23,12 @@ static int is_seen;
 
 __attribute__((constructor)) static void begin(void)
 {
-    const char *folder = getenv("CLOCK_SHIFT");
+    const char *directory = getenv("CLOCK_SHIFT");
 
-    if (!folder)
+    if (!directory)
         return;
-    snprintf(seconds_path, sizeof seconds_path, "%s/seconds", folder);
-    snprintf(seen_path, sizeof seen_path, "%s/%d", folder, (int)getpid());
+    snprintf(seconds_path, sizeof seconds_path, "%s/seconds", directory);
+    snprintf(seen_path, sizeof seen_path, "%s/%d", directory, (int)getpid());
 }
 
 /* Returns by how many seconds the clock shall be wrong. */

@@ -59,12 +59,12 @@ async fn clocks_that_jump_often_change_nothing() {
 /// each event once, and leases must end in time, if they are not renewed. Then the leader is killed,
 /// and another one must be elected as fast as with the right time.
 async fn change_clocks(jumps: &[[i64; 3]]) {
-    let folder = TempDir::with_prefix("balsa-clocks-").expect("a temporary folder");
+    let directory = TempDir::with_prefix("balsa-clocks-").expect("a temporary directory");
     let preload = library("tests/process/clocks/clocks.c").into_os_string();
     let mut cluster = TestCluster::unstarted(3, &[], &[("LD_PRELOAD", preload)]);
     for node in 0..3 {
-        let own = folder.path().join(node.to_string());
-        fs::create_dir(&own).expect("a folder can be made");
+        let own = directory.path().join(node.to_string());
+        fs::create_dir(&own).expect("a directory can be made");
         cluster.process(node).spec_mut().env.push(("CLOCK_SHIFT".into(), own.into()));
     }
     cluster.start_all().await;
@@ -87,7 +87,7 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
         let latest = Instant::now() + TTL + DELAY;
         let clocks = [leader, restarted, other].into_iter().zip(errors);
         for (node, seconds) in clocks.clone() {
-            set_clock(&folder.path().join(node.to_string()), *seconds);
+            set_clock(&directory.path().join(node.to_string()), *seconds);
         }
         load.wait_for_more_writes(1_000).await;
         cluster.kill_node(restarted);
@@ -96,7 +96,7 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
         watch.wait_for_events(1_000).await;
         for (node, _) in clocks.filter(|(_, seconds)| **seconds != 0) {
             let pid = cluster.process(node).pid().expect("it runs").to_string();
-            let seen = folder.path().join(node.to_string()).join(pid);
+            let seen = directory.path().join(node.to_string()).join(pid);
             let has_read = async |_: &_| Ok::<_, Status>(seen.exists().then_some(()));
             let read =
                 cluster.until("a node has read the wrong clock", STEP_TIMEOUT, has_read).await;
@@ -129,9 +129,9 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
 }
 
 /// Sets the error of a node's clock.
-fn set_clock(folder: &Path, seconds: i64) {
+fn set_clock(directory: &Path, seconds: i64) {
     // Written under another name first, so that the node does not read an incomplete file.
-    let unfinished = folder.join("unfinished");
+    let unfinished = directory.join("unfinished");
     fs::write(&unfinished, seconds.to_string()).expect("a file can be written");
-    fs::rename(&unfinished, folder.join("seconds")).expect("a file can be renamed");
+    fs::rename(&unfinished, directory.join("seconds")).expect("a file can be renamed");
 }

@@ -21,13 +21,13 @@ const CLIENTS: u64 = 16;
 /// The size of one value in bytes. The values cannot be compressed.
 const VALUE_BYTES: usize = 8 << 10;
 
-/// The disks count as full when all puts were refused for this long.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+/// The disks count as full when all puts were rejected for this long.
+const REJECTED_FOR: Duration = Duration::from_secs(2);
 
 /// The longest time to fill the disks, and to delete the data again.
 const FILL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a client waits after a refusal.
+/// How long a client waits after a rejection.
 const PAUSE: Duration = Duration::from_millis(20);
 
 const SEED: u64 = 31;
@@ -43,7 +43,7 @@ async fn no_member_ends_when_its_disk_is_filled_ten_times() {
     fill_and_delete(10).await;
 }
 
-/// Fills the disks until puts are refused. All members must still run, and must accept puts
+/// Fills the disks until puts are rejected. All members must still run, and must accept puts
 /// again after a deletion and a compaction.
 async fn fill_and_delete(fills: u64) {
     let mut cluster = TestCluster::unstarted(3, &[], &[]);
@@ -67,7 +67,7 @@ async fn fill_and_delete(fills: u64) {
     }
 }
 
-/// Writes random keys until all puts are refused. Returns the number of writes, and the
+/// Writes random keys until all puts are rejected. Returns the number of writes, and the
 /// smallest free space on any disk.
 async fn fill_up(cluster: &TestCluster, disks: &[SmallDisk], seed: u64) -> (u64, u64) {
     println!("seed {seed}");
@@ -79,14 +79,14 @@ async fn fill_up(cluster: &TestCluster, disks: &[SmallDisk], seed: u64) -> (u64,
     }
     let began = Instant::now();
     let mut min_free = u64::MAX;
-    let mut refused_since = None;
+    let mut rejected_since = None;
     let mut probe = cluster.connection(0);
-    while refused_since.is_none_or(|since: Instant| since.elapsed() < REFUSED_FOR) {
+    while rejected_since.is_none_or(|since: Instant| since.elapsed() < REJECTED_FOR) {
         assert!(began.elapsed() < FILL_TIMEOUT, "the disks do not fill up");
         min_free = disks.iter().map(SmallDisk::free).min().expect("there are disks").min(min_free);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
-        refused_since = match probe.put(put, CALL_TIMEOUT).await {
-            Err(status) if status.message() == NO_SPACE => refused_since.or(Some(Instant::now())),
+        rejected_since = match probe.put(put, CALL_TIMEOUT).await {
+            Err(status) if status.message() == NO_SPACE => rejected_since.or(Some(Instant::now())),
             _ => None,
         };
         tokio::time::sleep(PAUSE).await;

@@ -1,9 +1,9 @@
-//! Tests of nodes whose disk is full or fails, or whose data folder is damaged.
+//! Tests of nodes whose disk is full or fails, or whose data directory is damaged.
 //!
 //! `docs/operations.md` says what a node does and logs in each case.
 
+mod directories;
 mod fills;
-mod folders;
 mod quota;
 mod small;
 mod snapshots;
@@ -22,17 +22,17 @@ use small::SmallDisk;
 /// The exit code of a node whose disk failed.
 const EXIT_DISK: i32 = 74;
 
-/// The free space of a nearly full disk, in bytes. With so little space, a node refuses puts.
+/// The free space of a nearly full disk, in bytes. With so little space, a node rejects puts.
 /// But it still keeps its ballast, a file that it deletes when it needs space for its own writes.
 const LITTLE_SPACE: u64 = 4 << 20;
 
 /// etcd's number for the type of the alarm about missing space.
 const NOSPACE_ALARM: i32 = 1;
 
-/// etcd's error for a refused put.
+/// etcd's error for a rejected put.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// The disk of one follower is nearly full. All nodes must refuse puts, but serve reads and
+/// The disk of one follower is nearly full. All nodes must reject puts, but serve reads and
 /// deletions. When there is space again, all must accept puts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
@@ -47,7 +47,7 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
     disks[full].fill_leaving(LITTLE_SPACE);
     for node in 0..3 {
         until_put_error_is(&cluster, node, Some(NO_SPACE)).await;
-        // The member refuses puts shortly before its alarm is replicated.
+        // The member rejects puts shortly before its alarm is replicated.
         until_alarms_are(&cluster, node, &[(id, NOSPACE_ALARM)]).await;
         let mut connection = cluster.connection(node);
         let read = RangeRequest { key: "load/".into(), ..RangeRequest::default() };
@@ -131,7 +131,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
 /// A node must exit when a sync fails, and must not acknowledge the writes that waited for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_ends_the_node() {
-    let failing = TempDir::with_prefix("balsa-failing-").expect("a temporary folder");
+    let failing = TempDir::with_prefix("balsa-failing-").expect("a temporary directory");
     let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start("failing", &cluster.endpoints(), 8);

@@ -191,7 +191,7 @@ async fn until_states_are_small(cluster: &TestCluster) {
     }
 }
 
-/// Puts values until the node refuses one, and returns the error.
+/// Puts values until the node rejects one, and returns the error.
 async fn fill(connection: &mut Connection) -> String {
     fill_with(connection, VALUE_BYTES).await
 }

@@ -1,6 +1,6 @@
 //! Small file systems for tests of full disks.
 //!
-//! Each is a tmpfs, mounted over the data folder of a node in a separate mount namespace. A
+//! Each is a tmpfs, mounted over the data directory of a node in a separate mount namespace. A
 //! helper process keeps the namespace open, so that the files survive a restart of the node.
 //! `nsenter` starts the node in the namespace, by `exec`, so it keeps the process id. The test
 //! reads the files through `/proc/<helper>/root`.
@@ -21,11 +21,11 @@ const DISK_BYTES: u64 = 128 << 20;
 /// How many bytes are written to the filler at a time. The filler is a file that only takes space.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A small file system with the data folder of one node.
+/// A small file system with the data directory of one node.
 pub struct SmallDisk {
     helper: Process,
-    /// The data folder, as the test sees it.
-    folder: PathBuf,
+    /// The data directory, as the test sees it.
+    directory: PathBuf,
 }
 
 impl SmallDisk {
@@ -40,18 +40,18 @@ impl SmallDisk {
 
     /// As [`new`](SmallDisk::new), with another size.
     pub fn with_size(cluster: &mut TestCluster, node: usize, bytes: u64) -> SmallDisk {
-        let folder = cluster.folder().join(format!("n{}", node + 1));
-        fs::create_dir_all(&folder).expect("a folder can be made");
+        let directory = cluster.directory().join(format!("n{}", node + 1));
+        fs::create_dir_all(&directory).expect("a directory can be made");
         let mount = format!(
             "mount -t tmpfs -o size={bytes},mode=700 tmpfs '{}' && echo mounted && exec sleep infinity",
-            folder.display()
+            directory.display()
         );
         let mut helper = Process::new(Spec {
             name: format!("the helper of the disk of n{}", node + 1),
             program: "unshare".into(),
             args: ["--mount", "sh", "-c", &mount].map(Into::into).to_vec(),
             env: Vec::new(),
-            log: cluster.folder().join(format!("disk{}.log", node + 1)),
+            log: cluster.directory().join(format!("disk{}.log", node + 1)),
         });
         helper.start().expect("unshare is there, of util-linux");
         let began = Instant::now();
@@ -70,13 +70,14 @@ impl SmallDisk {
         spec.args = args;
         spec.program = "nsenter".into();
         let root = Path::new("/proc").join(pid).join("root");
-        let folder = root.join(folder.strip_prefix("/").expect("the folder's path is absolute"));
-        SmallDisk { helper, folder }
+        let directory =
+            root.join(directory.strip_prefix("/").expect("the directory's path is absolute"));
+        SmallDisk { helper, directory }
     }
 
     /// The free space in bytes.
     pub fn free(&self) -> u64 {
-        DiskSpace::at(&self.folder).expect("the disk is there").free_bytes
+        DiskSpace::at(&self.directory).expect("the disk is there").free_bytes
     }
 
     /// Writes the file `filler` until only `free` bytes are left.
@@ -111,6 +112,6 @@ impl SmallDisk {
 
     fn path(&self, name: &str) -> PathBuf {
         assert!(self.helper.is_started(), "the disk is gone");
-        self.folder.join(name)
+        self.directory.join(name)
     }
 }

@@ -23,8 +23,8 @@ const FREE_BYTES: u64 = 12 << 20;
 const OBSERVED_FOR: Duration = Duration::from_secs(10);
 const MAX_TRIES: usize = 8;
 
-/// What the member logs for each snapshot that it refuses, and what its status says.
-const REFUSED: &str = "does not fit beside the state";
+/// What the member logs for each snapshot that it rejects, and what its status says.
+const REJECTED: &str = "does not fit beside the state";
 const REPORTED: &str = "no room for the snapshot";
 
 /// The member must try rarely, log what to do, and not disturb the others. When there is enough
@@ -42,10 +42,10 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     reported.await.expect("it needs a snapshot");
     until_put_error_is(&cluster, 0, None).await;
 
-    let log = cluster.folder().join("n3.log");
+    let log = cluster.directory().join("n3.log");
     let tries = || {
         let log = fs::read_to_string(&log).expect("it writes a log");
-        log.lines().filter(|line| line.contains(REFUSED)).count()
+        log.lines().filter(|line| line.contains(REJECTED)).count()
     };
     assert!(tries() > 0, "its log says what to do");
     let began = Instant::now();

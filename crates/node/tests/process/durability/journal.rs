@@ -135,8 +135,8 @@ fn remove_unsynced(path: &Path, size: u64, history: &History) -> io::Result<u64>
     Ok(removed)
 }
 
-fn visit(folder: &Path, see: &mut impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn visit(directory: &Path, see: &mut impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let kind = entry.file_type()?;
         if kind.is_dir() {
@@ -182,8 +182,8 @@ mod tests {
 
     #[test]
     fn the_unsynced_end_is_cut_off_and_unsynced_ranges_are_zeroed() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("file");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("file");
         fs::write(&path, b"abcdefgh").expect("a file");
         let history =
             History { unsynced: vec![2..4, 5..8], durable_size: 6, begun: BTreeMap::new() };

@@ -48,7 +48,7 @@ async fn without_syncs_writes_are_faster() {
 /// All nodes are killed while clients write, and lose all data that was not synced.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_loss() {
-    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary folder");
+    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary directory");
     let (mut cluster, mut record, loss) = lose_power_under_load(journals.path(), &[]).await;
     assert!(loss.syncs > 100, "the library recorded the syncs: {loss:?}");
     cluster.start_all().await;
@@ -62,7 +62,7 @@ async fn acknowledged_writes_survive_a_power_loss() {
 /// missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_a_power_loss_is_noticed() {
-    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary folder");
+    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary directory");
     let drop_syncs = [("SYNC_DROP", "1".into())];
     let (mut cluster, record, loss) = lose_power_under_load(journals.path(), &drop_syncs).await;
     assert_eq!(loss.syncs, 0, "no sync was made");
@@ -104,7 +104,7 @@ async fn lose_power_under_load(
     load.wait_for_writes(5_000).await;
     cluster.kill().expect("all nodes can be killed");
     let record = load.stop().await;
-    let loss = lose_power(cluster.folder(), journals).expect("files can be cut");
+    let loss = lose_power(cluster.directory(), journals).expect("files can be cut");
     (cluster, record, loss)
 }
 

@@ -3,12 +3,12 @@
  * program. Environment variables choose what it does:
  *
  *   SYNC_DELAY_MS   every sync of a file takes this many milliseconds longer
- *   SYNC_JOURNAL    a folder: every write to a regular file, and the begin and the
+ *   SYNC_JOURNAL    a directory: every write to a regular file, and the begin and the
  *                   end of every sync, is recorded there in a file of this process;
  *                   see journal.rs for the records
- *   SYNC_HANG       a folder: syncs hang while it has a file with the process id as
+ *   SYNC_HANG       a directory: syncs hang while it has a file with the process id as
  *                   its name
- *   SYNC_FAIL       a folder: syncs fail with EIO while it has a file with the process
+ *   SYNC_FAIL       a directory: syncs fail with EIO while it has a file with the process
  *                   id as its name
  *   SYNC_DROP       syncs return at once without doing anything
  *
@@ -49,7 +49,7 @@ static uint64_t syncs_begun;
 __attribute__((constructor)) static void begin(void)
 {
     const char *delay = getenv("SYNC_DELAY_MS");
-    const char *folder = getenv("SYNC_JOURNAL");
+    const char *directory = getenv("SYNC_JOURNAL");
     const char *hanging = getenv("SYNC_HANG");
     const char *failing = getenv("SYNC_FAIL");
     char path[PATH_MAX];
@@ -60,9 +60,9 @@ __attribute__((constructor)) static void begin(void)
         snprintf(hang_path, sizeof hang_path, "%s/%d", hanging, (int)getpid());
     if (failing)
         snprintf(fail_path, sizeof fail_path, "%s/%d", failing, (int)getpid());
-    if (!folder)
+    if (!directory)
         return;
-    snprintf(path, sizeof path, "%s/%d", folder, (int)getpid());
+    snprintf(path, sizeof path, "%s/%d", directory, (int)getpid());
     journal = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     if (journal < 0)
         abort();

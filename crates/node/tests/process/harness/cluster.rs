@@ -15,13 +15,13 @@ use super::{STEP_TIMEOUT, programs};
 /// leaders lose their elections.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// A [`Cluster`] with a temporary folder. No other test of this process runs a cluster at the
+/// A [`Cluster`] with a temporary directory. No other test of this process runs a cluster at the
 /// same time.
 ///
-/// The methods number the nodes from 0. The names of nodes, folders and logs have numbers from 1.
+/// The methods number the nodes from 0. The names of nodes, directories and logs have numbers from 1.
 pub struct TestCluster {
     cluster: Cluster,
-    folder: TempDir,
+    directory: TempDir,
     // Dropped last, so that the next cluster starts after this one is removed.
     _guard: MutexGuard<'static, ()>,
 }
@@ -61,25 +61,25 @@ impl TestCluster {
     ) -> Self {
         // The lock is poisoned if an earlier test failed. That does not matter here.
         let guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = TempDir::with_prefix("balsa-process-").expect("a temporary folder");
+        let directory = TempDir::with_prefix("balsa-process-").expect("a temporary directory");
         let cluster = Cluster::new(&Options {
             program: program.to_owned(),
             nodes,
-            folder: folder.path().to_owned(),
+            directory: directory.path().to_owned(),
             args: args.iter().map(|arg| (*arg).to_owned()).collect(),
             env: env.iter().map(|(name, value)| (name.into(), value.clone())).collect(),
         });
-        Self { cluster, folder, _guard: guard }
+        Self { cluster, directory, _guard: guard }
     }
 
-    /// The folder with the data and the logs of the nodes.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// The directory with the data and the logs of the nodes.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// The log output of a node.
     pub fn log(&self, node: usize) -> String {
-        read_log(self.folder(), node)
+        read_log(self.directory(), node)
     }
 
     /// Waits for a line in a node's log that has all of these words.
@@ -89,10 +89,10 @@ impl TestCluster {
 
     /// Waits until there are `count` such lines.
     pub async fn wait_for_log_lines(&mut self, node: usize, words: &[&str], count: usize) {
-        let folder = self.folder().to_owned();
+        let directory = self.directory().to_owned();
         let has_all = |line: &&str| words.iter().all(|word| line.contains(word));
         self.until(&format!("a line of the log with {words:?}"), STEP_TIMEOUT, async |_| {
-            Ok(read_log(&folder, node).lines().filter(has_all).nth(count - 1).map(drop))
+            Ok(read_log(&directory, node).lines().filter(has_all).nth(count - 1).map(drop))
         })
         .await
         .expect("the line comes");
@@ -177,8 +177,8 @@ impl TestCluster {
     }
 }
 
-fn read_log(folder: &Path, node: usize) -> String {
-    fs::read_to_string(folder.join(format!("n{}.log", node + 1))).expect("a node has a log")
+fn read_log(directory: &Path, node: usize) -> String {
+    fs::read_to_string(directory.join(format!("n{}.log", node + 1))).expect("a node has a log")
 }
 
 impl Deref for TestCluster {

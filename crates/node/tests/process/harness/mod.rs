@@ -1,7 +1,7 @@
 //! Shared code of the process tests.
 //!
-//! A [`TestCluster`] runs nodes as processes, with their data in a temporary folder. When it is
-//! dropped, it kills the processes and removes the folder; if the test failed, it first prints
+//! A [`TestCluster`] runs nodes as processes, with their data in a temporary directory. When it is
+//! dropped, it kills the processes and removes the directory; if the test failed, it first prints
 //! the ends of all logs. A [`Load`] writes to the cluster from many clients and returns a
 //! [`Record`] of its writes. [`TestCluster::verify`] checks that every node has all
 //! acknowledged writes.

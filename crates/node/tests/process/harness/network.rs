@@ -39,8 +39,8 @@ pub struct Network {
 }
 
 struct Shared {
-    /// The data folder of each node. A process is recognized by it.
-    folders: Vec<PathBuf>,
+    /// The data directory of each node. A process is recognized by it.
+    directories: Vec<PathBuf>,
     links: watch::Sender<Links>,
     random: Mutex<Random>,
     connections: Mutex<Vec<Connection>>,
@@ -60,10 +60,10 @@ impl Network {
         let addresses: Vec<_> = (0..cluster.size())
             .map(|node| move_peer_port(&mut cluster.process(node).spec_mut().args))
             .collect();
-        let folders =
-            (1..=cluster.size()).map(|number| cluster.folder().join(format!("n{number}")));
+        let directories =
+            (1..=cluster.size()).map(|number| cluster.directory().join(format!("n{number}")));
         let shared = Arc::new(Shared {
-            folders: folders.collect(),
+            directories: directories.collect(),
             links: watch::Sender::new(Links::new()),
             random: Mutex::new(Random::new(SEED)),
             connections: Mutex::default(),
@@ -123,7 +123,7 @@ impl Network {
 
     /// Closes all connections from one node to another. From then on, the other node can be
     /// reached by no node until [`accept`](Self::accept).
-    pub fn refuse(&mut self, from: usize, to: usize) {
+    pub fn reject(&mut self, from: usize, to: usize) {
         if let Some(relay) = self.relays[to].take() {
             relay.abort();
         }
@@ -159,7 +159,7 @@ impl Shared {
     /// Starts to relay a connection to the node `to`, which listens at `listens_at`. If the other
     /// end is already closed, the node that dialled is not known, and the connection is dropped.
     fn relay(self: &Arc<Self>, incoming: TcpStream, to: usize, listens_at: SocketAddr) {
-        let Ok(Some(from)) = dialler(&incoming, &self.folders) else { return };
+        let Ok(Some(from)) = dialler(&incoming, &self.directories) else { return };
         let shared = self.clone();
         let task =
             tokio::spawn(async move { shared.relay_bytes(incoming, from, to, listens_at).await });
@@ -211,7 +211,7 @@ pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
 }
 
 /// The node whose process has the other end of a connection.
-fn dialler(incoming: &TcpStream, folders: &[PathBuf]) -> io::Result<Option<usize>> {
+fn dialler(incoming: &TcpStream, directories: &[PathBuf]) -> io::Result<Option<usize>> {
     let Some(inode) = inode_of(incoming.peer_addr()?, incoming.local_addr()?)? else {
         return Ok(None);
     };
@@ -220,7 +220,7 @@ fn dialler(incoming: &TcpStream, folders: &[PathBuf]) -> io::Result<Option<usize
         let process = entry?.path();
         // This fails for processes that have ended, and for those of other users.
         let Ok(command) = fs::read(process.join("cmdline")) else { continue };
-        let node = folders.iter().position(|folder| has_argument(&command, folder));
+        let node = directories.iter().position(|directory| has_argument(&command, directory));
         if node.is_some() && has_open(&process, &socket) {
             return Ok(node);
         }
@@ -228,10 +228,10 @@ fn dialler(incoming: &TcpStream, folders: &[PathBuf]) -> io::Result<Option<usize
     Ok(None)
 }
 
-/// Whether an argument of the command is this folder, or ends with `=` and this folder.
-fn has_argument(command: &[u8], folder: &Path) -> bool {
-    let folder = folder.as_os_str().as_encoded_bytes();
-    command.split(|byte| [0, b'='].contains(byte)).any(|word| word == folder)
+/// Whether an argument of the command is this directory, or ends with `=` and this directory.
+fn has_argument(command: &[u8], directory: &Path) -> bool {
+    let directory = directory.as_os_str().as_encoded_bytes();
+    command.split(|byte| [0, b'='].contains(byte)).any(|word| word == directory)
 }
 
 fn has_open(process: &Path, socket: &Path) -> bool {

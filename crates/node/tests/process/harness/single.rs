@@ -18,14 +18,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// same ids, because both compute them from the name and the peer URL.
 pub struct SingleNode {
     process: Process,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl SingleNode {
     /// Starts the node, and waits until it serves.
     pub async fn start(program: &Path, endpoint: &str) -> SingleNode {
-        let folder = TempDir::with_prefix("balsa-single-").expect("a temporary folder");
-        let mut process = process(program, endpoint, folder.path());
+        let directory = TempDir::with_prefix("balsa-single-").expect("a temporary directory");
+        let mut process = process(program, endpoint, directory.path());
         process.start().expect("the node starts");
         let mut connection = Connection::new(endpoint);
         let began = Instant::now();
@@ -39,7 +39,7 @@ impl SingleNode {
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        SingleNode { process, _folder: folder }
+        SingleNode { process, _directory: directory }
     }
 
     /// Checks that it still runs.
@@ -52,11 +52,11 @@ impl SingleNode {
     }
 }
 
-fn process(program: &Path, endpoint: &str, folder: &Path) -> Process {
+fn process(program: &Path, endpoint: &str, directory: &Path) -> Process {
     let (host, _) = endpoint.split_once(':').expect("host:port");
     let client_url = format!("http://{endpoint}");
     let peer_url = format!("http://{host}:2380");
-    let data = folder.join("default").display().to_string();
+    let data = directory.join("default").display().to_string();
     let flags = [
         ("--name", "default"),
         ("--data-dir", &data),
@@ -72,6 +72,6 @@ fn process(program: &Path, endpoint: &str, folder: &Path) -> Process {
         program: program.to_owned(),
         args: flags.into_iter().flat_map(|(flag, value)| [flag.into(), value.into()]).collect(),
         env: vec![],
-        log: folder.join("node.log"),
+        log: directory.join("node.log"),
     })
 }

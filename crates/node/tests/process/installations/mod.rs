@@ -30,12 +30,12 @@ pub struct PausedInstallation(TempDir);
 impl PausedInstallation {
     /// Pauses the next installation on this node. Must be called before the node is started.
     pub fn of(cluster: &mut TestCluster, node: usize) -> PausedInstallation {
-        let folder = TempDir::with_prefix("balsa-hold-").expect("a temporary folder");
+        let directory = TempDir::with_prefix("balsa-hold-").expect("a temporary directory");
         let library = library("tests/process/installations/hold.c").into_os_string();
         let env = &mut cluster.process(node).spec_mut().env;
         env.push(("LD_PRELOAD".into(), library));
-        env.push(("INSTALL_HOLD".into(), folder.path().into()));
-        PausedInstallation(folder)
+        env.push(("INSTALL_HOLD".into(), directory.path().into()));
+        PausedInstallation(directory)
     }
 
     /// Waits until the node has begun to replace its state.

@@ -14,25 +14,25 @@ use crate::harness::TestCluster;
 /// The address that connections on loopback come from.
 pub const SOURCE: &str = "127.0.0.1";
 
-/// A certificate authority. It writes `NAME.pem` and `NAME.key` into a folder, for itself too.
+/// A certificate authority. It writes `NAME.pem` and `NAME.key` into a directory, for itself too.
 pub struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Ca {
-    pub fn new(folder: &Path, name: &str) -> Ca {
-        Ca::new_with(folder, name, |_| {})
+    pub fn new(directory: &Path, name: &str) -> Ca {
+        Ca::new_with(directory, name, |_| {})
     }
 
     /// As [`Ca::new`], with changed parameters.
-    pub fn new_with(folder: &Path, name: &str, change: fn(&mut CertificateParams)) -> Ca {
+    pub fn new_with(directory: &Path, name: &str, change: fn(&mut CertificateParams)) -> Ca {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
         let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
-        let ca = Ca { issuer, folder: folder.to_owned() };
+        let ca = Ca { issuer, directory: directory.to_owned() };
         ca.write(&format!("{name}.pem"), ca.pem());
         ca.write(&format!("{name}.key"), ca.issuer.key().serialize_pem());
         ca
@@ -43,7 +43,7 @@ impl Ca {
         let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::signed_by(params, key, &self.issuer).expect("a certificate");
-        Ca { issuer, folder: self.folder.clone() }
+        Ca { issuer, directory: self.directory.clone() }
     }
 
     pub fn pem(&self) -> String {
@@ -85,9 +85,9 @@ impl Ca {
         self.write("crl.pem", list.pem().expect("a list"));
     }
 
-    /// Writes a file in the folder.
+    /// Writes a file in the directory.
     pub fn write(&self, file: &str, contents: impl AsRef<[u8]>) {
-        fs::write(self.folder.join(file), contents).expect("the folder is writable");
+        fs::write(self.directory.join(file), contents).expect("the directory is writable");
     }
 }
 
@@ -125,10 +125,10 @@ impl TestCluster {
         self.peer_url(node).replace("http", "https")
     }
 
-    /// Adds flags for the next start; they override earlier ones. `@` stands for the test's folder.
+    /// Adds flags for the next start; they override earlier ones. `@` stands for the test's directory.
     pub fn add_flags(&mut self, node: usize, flags: &str) {
-        let folder = self.folder().display().to_string();
-        let flags = flags.split_whitespace().map(|flag| flag.replace('@', &folder).into());
+        let directory = self.directory().display().to_string();
+        let flags = flags.split_whitespace().map(|flag| flag.replace('@', &directory).into());
         self.process(node).spec_mut().args.extend(flags);
     }
 
@@ -165,7 +165,7 @@ impl TestCluster {
 
     /// Sets up mutual TLS for all nodes, with a new CA. It also issues the certificate `client`.
     pub fn use_mutual_tls(&mut self) -> Ca {
-        let ca = Ca::new(self.folder(), "ca");
+        let ca = Ca::new(self.directory(), "ca");
         ca.issue("client", &[]);
         (0..self.size()).for_each(|node| self.add_certificates(&ca, node));
         self.use_https();

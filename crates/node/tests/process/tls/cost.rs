@@ -55,7 +55,7 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
     let [put, get] = ["put --val-size=256 --key-space-size=10000", "range a"].map(|load| {
         let args = format!("{flags} --conns=20 --clients=200 {load} --total={REQUESTS}");
         let (mut benchmark, before) = (Command::new(etcd_tools().join("benchmark")), cpu());
-        let output = benchmark.current_dir(cluster.folder()).args(args.split(' ')).output();
+        let output = benchmark.current_dir(cluster.directory()).args(args.split(' ')).output();
         let output = output.expect("`make proofs` has built etcd's benchmark");
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && !report.contains("Error distribution"), "{report}");
@@ -64,7 +64,7 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
     if !has_tls {
         return [put, get, Duration::ZERO];
     }
-    let (tls, before) = (client_tls(cluster.folder(), "client"), cpu());
+    let (tls, before) = (client_tls(cluster.directory(), "client"), cpu());
     for _ in 0..CONNECTIONS {
         connect(&cluster, &tls).await;
     }

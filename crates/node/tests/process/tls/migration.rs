@@ -14,7 +14,7 @@ const WRITES: usize = 200;
 async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let load = Load::start("tls", &cluster.endpoints(), 9);
-    let old = Ca::new(cluster.folder(), "ca");
+    let old = Ca::new(cluster.directory(), "ca");
     old.issue("old-client", &[]);
 
     for (node, client) in cluster.endpoints().iter().enumerate() {
@@ -33,7 +33,7 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
              --command-timeout=60s member update {id:x} --peer-urls={tls}"
         );
         let mut etcdctl = Command::new(etcd_tools().join("etcdctl"));
-        let output = etcdctl.current_dir(cluster.folder()).args(args.split(' ')).output();
+        let output = etcdctl.current_dir(cluster.directory()).args(args.split(' ')).output();
         assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
         load.wait_for_more_writes(WRITES).await;
     }
@@ -44,7 +44,7 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
     }
     assert_eq!(load.failures(), [""; 0], "on the way to TLS");
 
-    let (new, term) = (Ca::new(cluster.folder(), "new-ca"), cluster.term().await);
+    let (new, term) = (Ca::new(cluster.directory(), "new-ca"), cluster.term().await);
     new.issue("new-client", &[]);
     new.write("ca.pem", old.pem() + &new.pem());
     wait_for_reloads(&mut cluster, &load, 1).await;

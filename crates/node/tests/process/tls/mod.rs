@@ -23,7 +23,7 @@ use certificates::{Ca, SOURCE, expire, for_servers};
 /// Whether `curl` gets an answer. `cert` is the name of its certificate, or empty.
 fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
     let mut curl = Command::new("curl");
-    curl.current_dir(cluster.folder()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
+    curl.current_dir(cluster.directory()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
     curl.args(["--cacert", "ca.pem", &format!("{url}/version")]).args(options.split_whitespace());
     if !cert.is_empty() {
         curl.args(["--cert", &format!("{cert}.pem"), "--key", &format!("{cert}.key")]);
@@ -40,9 +40,9 @@ fn client_url(cluster: &TestCluster) -> String {
     format!("https://{}", cluster.tls_endpoint(0))
 }
 
-fn client_tls(folder: &Path, cert: &str) -> Tls {
-    let [cert, key] = ["pem", "key"].map(|ending| folder.join(cert).with_extension(ending));
-    Tls::load(TlsConfig::mutual(cert, key, folder.join("ca.pem"))).expect("the files are valid")
+fn client_tls(directory: &Path, cert: &str) -> Tls {
+    let [cert, key] = ["pem", "key"].map(|ending| directory.join(cert).with_extension(ending));
+    Tls::load(TlsConfig::mutual(cert, key, directory.join("ca.pem"))).expect("the files are valid")
 }
 
 /// Opens a connection to the first node, and makes one request on it.
@@ -71,9 +71,9 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         ca.issue_with("server-only", &[], for_servers);
         // These are in the file of trusted CAs, but must not vouch for clients.
         let unfit = [
-            Ca::new_with(cluster.folder(), "no-ca", |params| params.is_ca = IsCa::ExplicitNoCa),
-            Ca::new_with(cluster.folder(), "expired-ca", expire),
-            Ca::new_with(cluster.folder(), "server-ca", for_servers),
+            Ca::new_with(cluster.directory(), "no-ca", |params| params.is_ca = IsCa::ExplicitNoCa),
+            Ca::new_with(cluster.directory(), "expired-ca", expire),
+            Ca::new_with(cluster.directory(), "server-ca", for_servers),
         ];
         for (issuer, name) in unfit.iter().zip(["of-no-ca", "of-expired-ca", "of-server-ca"]) {
             issuer.issue(name, &[]);
@@ -86,7 +86,7 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         ca.issue("by-name", &["localhost"]);
         ca.issue("elsewhere", &["127.0.0.2"]);
         ca.issue("wildcard", &["*.example.test"]);
-        Ca::new(cluster.folder(), "other-ca").issue("foreign", &[]);
+        Ca::new(cluster.directory(), "other-ca").issue("foreign", &[]);
         cluster.add_flags(0, "--client-crl-file=@/crl.der --peer-crl-file=@/crl.der");
         cluster.start_all().await;
         let (clients, peers) = (client_url(&cluster), cluster.tls_peer_url(0));
@@ -135,7 +135,7 @@ async fn flags_limit_names_versions_and_cipher_suites() {
     let suites =
         "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,TLS_RSA_WITH_AES_128_CBC_SHA";
     // Flags, then certificate and options of a client that is accepted and of one that is not.
-    for (flags, accepted, refused) in [
+    for (flags, accepted, rejected) in [
         ("--client-cert-allowed-hostname=x,a.example.test", ("wildcard", ""), ("client", "")),
         ("--client-cert-allowed-cn=x,client", ("client", ""), ("wildcard", "")),
         ("--peer-cert-allowed-cn=node0", ("node0", ""), ("client", "")),
@@ -152,7 +152,7 @@ async fn flags_limit_names_versions_and_cipher_suites() {
         let is_for_peers = flags.starts_with("--peer");
         let url = if is_for_peers { cluster.tls_peer_url(0) } else { client_url(&cluster) };
         assert!(is_answered(&cluster, &url, accepted.0, accepted.1), "{flags}");
-        assert!(!is_answered(&cluster, &url, refused.0, refused.1), "{flags}");
+        assert!(!is_answered(&cluster, &url, rejected.0, rejected.1), "{flags}");
     }
 }
 
@@ -163,7 +163,7 @@ async fn a_member_gets_no_data_until_its_certificate_is_right() {
         let (ca, ip) = (cluster.use_mutual_tls(), cluster.ip());
         ca.revoke(&[]);
         match why {
-            "unknown authority" => cluster.issue_for(&Ca::new(cluster.folder(), "other-ca"), 2),
+            "unknown authority" => cluster.issue_for(&Ca::new(cluster.directory(), "other-ca"), 2),
             "not valid for name" => ca.issue("node2", &[SOURCE]),
             "expired" => ca.issue_with("node2", &[&ip, SOURCE], expire),
             _ => ca.revoke(&["node2"]),
@@ -191,9 +191,9 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
     ca.revoke(&[]);
     cluster.add_flags(0, "--client-crl-file=@/crl.pem");
     cluster.start_all().await;
-    let tls = client_tls(cluster.folder(), "client");
+    let tls = client_tls(cluster.directory(), "client");
     let mut kept = connect(&cluster, &tls).await;
-    let mut stolen = connect(&cluster, &client_tls(cluster.folder(), "stolen")).await;
+    let mut stolen = connect(&cluster, &client_tls(cluster.directory(), "stolen")).await;
     let server_cert =
         |stream: &ClientStream| stream.get_ref().1.peer_certificates().expect("one")[0].clone();
 
@@ -219,8 +219,8 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
     assert_ne!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
     request_version(&mut kept).await;
 
-    cluster.issue_for(&Ca::new(cluster.folder(), "other-ca"), 0);
-    cluster.wait_for_log(0, &["peers would refuse it", "unknown authority"]).await;
+    cluster.issue_for(&Ca::new(cluster.directory(), "other-ca"), 0);
+    cluster.wait_for_log(0, &["peers would reject it", "unknown authority"]).await;
     assert!(is_answered(&cluster, &cluster.tls_peer_url(0), "client", ""));
 }
 
@@ -283,7 +283,7 @@ async fn intermediate_cas_work_over_ipv6_and_unix_sockets() {
         intermediate.issue(name, &["::1", "localhost"]);
     }
     for file in ["server.pem", "chained.pem"] {
-        let own = std::fs::read_to_string(cluster.folder().join(file)).expect("it was written");
+        let own = std::fs::read_to_string(cluster.directory().join(file)).expect("it was written");
         intermediate.write(file, own + &intermediate.pem());
     }
     let free = std::net::TcpListener::bind("[::1]:0").and_then(|socket| socket.local_addr());

@@ -12,7 +12,7 @@ use super::broken_streams::write_large_values;
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools, previous_balsa};
 use super::installations::INSTALLED;
 
-/// This folder.
+/// This directory.
 const HERE: &str = "tests/process/upgrades";
 const CLIENTS: usize = 12;
 /// A member misses this many values of 1 MiB while it is down, and then this many small writes. So it
@@ -30,14 +30,14 @@ const NEW_FLAGS: [&str; 3] = [
 /// The previous version wrote `previous.tar.xz`, and `previous.txt` is what it read from it. With the
 /// state in memory, a node reads everything from the snapshot and the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_folder_of_the_previous_version_is_read() {
+async fn a_data_directory_of_the_previous_version_is_read() {
     let here = Path::new(HERE);
     let expected = fs::read_to_string(here.join("previous.txt")).expect("it exists");
     let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("it is set"));
     for flags in [&[][..], &["--state-in-memory"]] {
         let mut cluster = TestCluster::unstarted(1, flags, &[]);
         let archive = here.join("previous.tar.xz");
-        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.folder()));
+        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
         cluster.start().expect("the node starts");
         cluster.wait_for_log(0, &["ready to serve client requests"]).await;
         let mut read = Command::new(here.join("sample"));

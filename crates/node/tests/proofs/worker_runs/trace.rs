@@ -54,7 +54,7 @@ impl Trace {
     pub fn open(cluster: &TestCluster, leader: usize) -> Trace {
         let nodes = [vec![leader], cluster.others(leader)].concat();
         let open = |node: usize| {
-            let path = cluster.folder().join(format!("n{}.log", node + 1));
+            let path = cluster.directory().join(format!("n{}.log", node + 1));
             let file = File::open(&path).expect("each node has a log");
             Log { file, rest: String::new(), runs: Vec::new() }
         };

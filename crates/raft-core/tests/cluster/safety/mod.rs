@@ -9,10 +9,10 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::safety::{Committed, Entries, Leaders, Votes, ballot_in};
+use raft_core::safety::{Committed, Entries, Leaders, Votes, hard_state_in};
 use raft_core::{
-    Ballot, Body, Entry, EntryKind, Index, Membership, Message, NodeId, Position, Reply, RoleName,
-    SnapshotMeta, Term, Ticket,
+    Body, Entry, EntryKind, HardState, Index, Membership, Message, NodeId, Position, Reply,
+    RoleName, SnapshotMeta, Term, Ticket,
 };
 
 use super::Outcome;
@@ -57,7 +57,7 @@ pub struct Checker {
     /// The last observed log of each term's leader.
     leader_logs: BTreeMap<Term, LogView>,
     /// The membership that the cluster began with.
-    founders: Option<Membership>,
+    initial_members: Option<Membership>,
     /// The last committed index when each read began.
     reads: BTreeMap<Ticket, Index>,
     answered: BTreeSet<Ticket>,
@@ -69,7 +69,7 @@ impl Checker {
         for view in views {
             self.log_matching(view.memory)?;
             self.log_matching(view.disk)?;
-            self.votes.report(view.id, view.disk.ballot)?;
+            self.votes.report(view.id, view.disk.hard_state)?;
             self.terms_grow(view)?;
             self.configuration_rules(view)?;
             if let Some(core) = &view.core {
@@ -101,7 +101,7 @@ impl Checker {
 
     /// The term on a disk never decreases, and a core's term is never below it.
     fn terms_grow(&mut self, view: &View) -> Outcome {
-        let (id, term) = (view.id, view.disk.ballot.term);
+        let (id, term) = (view.id, view.disk.hard_state.term);
         let before = self.terms.insert(id, term).unwrap_or_default();
         if term < before {
             return Err(format!("terms grow: {id} goes from {before} back to {term}"));
@@ -146,10 +146,10 @@ impl Checker {
     /// leader never replaces or loses an entry of its log.
     fn leads(&mut self, view: &View, core: &CoreStatus) -> Outcome {
         self.leaders.report(core.term, view.id)?;
-        let (id, own) = (view.id, Ballot { term: core.term, vote: Some(view.id) });
-        if view.disk.ballot != own {
-            let found = view.disk.ballot;
-            return Err(format!("leader's ballot: {id} leads by {own}, its disk says {found}"));
+        let (id, own) = (view.id, HardState { term: core.term, vote: Some(view.id) });
+        if view.disk.hard_state != own {
+            let found = view.disk.hard_state;
+            return Err(format!("leader's hard state: {id} leads by {own}, its disk says {found}"));
         }
         let before = self.leader_logs.insert(core.term, view.memory.clone()).unwrap_or_default();
         match before.entries.iter().find(|entry| !view.memory.covers(entry.position())) {
@@ -211,7 +211,7 @@ impl Checker {
             let Position { index, .. } = meta.position;
             if index == Index::ZERO {
                 if !is_blank {
-                    self.founders.get_or_insert_with(|| meta.membership.clone());
+                    self.initial_members.get_or_insert_with(|| meta.membership.clone());
                 }
                 continue;
             }
@@ -233,17 +233,19 @@ impl Checker {
         let mut entries = (1..=index.0).rev().filter_map(|index| self.committed.at(Index(index)));
         match entries.find(|entry| entry.kind == EntryKind::MEMBERSHIP) {
             Some(entry) => Membership::decode(entry.format, &entry.payload).ok(),
-            None => self.founders.clone(),
+            None => self.initial_members.clone(),
         }
     }
 
     /// Checks a message when it is sent: its claims about the sender's log and disk must be true.
     pub fn sends(&mut self, sender: &View, message: &Message) -> Outcome {
-        let (id, found) = (sender.id, sender.disk.ballot);
-        if let Some(ballot) = ballot_in(message) {
-            self.votes.report(id, ballot)?;
-            if found != ballot {
-                return Err(format!("ballot: {id} says \"{ballot}\", its disk says \"{found}\""));
+        let (id, found) = (sender.id, sender.disk.hard_state);
+        if let Some(hard_state) = hard_state_in(message) {
+            self.votes.report(id, hard_state)?;
+            if found != hard_state {
+                return Err(format!(
+                    "hard state: {id} says \"{hard_state}\", its disk says \"{found}\""
+                ));
             }
         }
         match &message.body {
@@ -266,11 +268,11 @@ impl Checker {
     /// disk has the term.
     fn acknowledges(&self, sender: &View, term: Term, matched: Index) -> Outcome {
         let (id, disk) = (sender.id, sender.disk);
-        if disk.ballot.term < term || disk.last().index < matched {
+        if disk.hard_state.term < term || disk.last().index < matched {
             return Err(format!(
                 "acknowledgement: {id} says {matched} in term {term}, its disk has {} in term {}",
                 disk.last().index,
-                disk.ballot.term
+                disk.hard_state.term
             ));
         }
         let own = disk.term_at(matched).map(|term| Position { term, index: matched });

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_core::{
-    Ballot, Body, Entry, EntryKind, Incarnation, Index, Membership, Message, NodeId, Position,
+    Body, Entry, EntryKind, HardState, Incarnation, Index, Membership, Message, NodeId, Position,
     Reply, RequestId, RoleName, SnapshotMeta, Term, Ticket,
 };
 
@@ -42,7 +42,7 @@ fn membership_entry(index: u64, membership: &Membership) -> Entry {
 /// A follower in `term` whose memory and disk hold `entries`.
 fn node(id: u64, term: u64, entries: &[Entry]) -> TestNode {
     let mut log = LogView::new(SnapshotMeta::bootstrap(membership()));
-    log.ballot.term = Term(term);
+    log.hard_state.term = Term(term);
     log.entries = entries.to_vec();
     let membership = log.membership();
     let core =
@@ -66,7 +66,7 @@ impl TestNode {
     }
 
     fn votes(mut self, vote: u64) -> TestNode {
-        self.disk.ballot.vote = Some(NodeId(vote));
+        self.disk.hard_state.vote = Some(NodeId(vote));
         self
     }
 
@@ -107,8 +107,8 @@ fn two_leaders_in_one_term() {
 #[test]
 fn a_leader_whose_own_vote_is_not_on_its_disk() {
     let mut early = node(1, 2, &[]).leads();
-    early.disk.ballot = Ballot { term: Term(1), vote: Some(NodeId(1)) };
-    breaks("leader's ballot", &[&[early]]);
+    early.disk.hard_state = HardState { term: Term(1), vote: Some(NodeId(1)) };
+    breaks("leader's hard state", &[&[early]]);
 }
 
 #[test]
@@ -292,17 +292,17 @@ fn a_log_that_began_with_an_empty_membership_is_valid() {
     let mut joined = node(2, 1, &log);
     let base = SnapshotMeta { position: Position::new(1, 1), membership: Membership::default() };
     (joined.disk, joined.memory) = (LogView::new(base.clone()), LogView::new(base));
-    (joined.disk.ballot.term, joined.core) = (Term(1), None);
+    (joined.disk.hard_state.term, joined.core) = (Term(1), None);
     let mut checker = Checker::default();
     let third = node(3, 1, &log);
     observe(&mut checker, &[node(1, 1, &log).leads().commits(1), third, joined])
         .expect("nothing is broken");
 }
 
-/// The checker must refuse this message of `sender`, with an error that begins with `error`. It has
+/// The checker must reject this message of `sender`, with an error that begins with `error`. It has
 /// seen `leader` before.
 #[track_caller]
-fn refuses(error: &str, sender: &TestNode, leader: Option<TestNode>, term: u64, body: Body) {
+fn rejects(error: &str, sender: &TestNode, leader: Option<TestNode>, term: u64, body: Body) {
     let mut checker = Checker::default();
     leader.iter().for_each(|leader| {
         observe(&mut checker, std::slice::from_ref(leader)).expect("the leader breaks nothing");
@@ -317,14 +317,14 @@ fn refuses(error: &str, sender: &TestNode, leader: Option<TestNode>, term: u64, 
 fn an_acknowledgement_ahead_of_the_disk() {
     let sender = node(2, 1, &[entry(1, 1, "a")]);
     let body = Body::AppendAccepted { matched: Index(2) };
-    refuses("acknowledgement", &sender, None, 1, body);
+    rejects("acknowledgement", &sender, None, 1, body);
 }
 
 #[test]
 fn an_acknowledgement_in_a_term_that_is_not_on_the_disk() {
     let sender = node(2, 1, &[entry(1, 1, "a")]);
     let body = Body::AppendAccepted { matched: Index(1) };
-    refuses("acknowledgement", &sender, None, 2, body);
+    rejects("acknowledgement", &sender, None, 2, body);
 }
 
 #[test]
@@ -332,18 +332,18 @@ fn an_acknowledgement_of_entries_that_the_leader_lacks() {
     let sender = node(2, 2, &[entry(1, 1, "a"), entry(1, 2, "b")]);
     let leader = node(3, 2, &[entry(1, 1, "a")]).leads();
     let body = Body::AppendAccepted { matched: Index(2) };
-    refuses("acknowledgement", &sender, Some(leader), 2, body);
+    rejects("acknowledgement", &sender, Some(leader), 2, body);
 }
 
 #[test]
 fn a_vote_that_is_not_on_the_disk() {
-    refuses("ballot", &node(2, 1, &[]), None, 1, Body::VoteReply { granted: true });
+    rejects("hard state", &node(2, 1, &[]), None, 1, Body::VoteReply { granted: true });
 }
 
 #[test]
 fn a_candidate_without_its_own_vote_on_the_disk() {
     let body = Body::Vote { last: Position::ZERO, transfer: false };
-    refuses("ballot", &node(2, 1, &[]), None, 1, body);
+    rejects("hard state", &node(2, 1, &[]), None, 1, body);
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn votes_granted_to_two_candidates() {
 fn an_append_of_entries_that_the_sender_lacks() {
     let body =
         Body::Append { prev: Position::ZERO, entries: vec![entry(1, 1, "a")], commit: Index(0) };
-    refuses("append", &node(2, 1, &[]), None, 1, body);
+    rejects("append", &node(2, 1, &[]), None, 1, body);
 }
 
 #[test]

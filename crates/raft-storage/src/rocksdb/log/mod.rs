@@ -13,10 +13,10 @@
 //! ```text
 //!   e index   an entry, the number of its group, a checksum
 //!   g number  a group: its checksum, and that of the previous group
-//!   h         the head: number and checksum of the last group, ballot, base, end
+//!   h         the head: number and checksum of the last group, hard state, base, end
 //! ```
 //!
-//! The ballot is the term and the vote. The base is the position before the first entry of the log,
+//! The hard state is the term and the vote. The base is the position before the first entry of the log,
 //! and the end is the position of its last entry.
 //!
 //! The checksum of a group covers the previous group, the head, and the checksums of the entries.
@@ -26,8 +26,8 @@
 //! So a missing, damaged or outdated row is detected.
 //!
 //! **What is not detected.** RocksDB reads its write-ahead log with `TolerateCorruptedTailRecords`.
-//! It refuses a damaged record with valid ones after it. But a record with a damaged length in the
-//! last 32 KiB looks like the end. Then synced groups are cut off, an older ballot is found, and
+//! It rejects a damaged record with valid ones after it. But a record with a damaged length in the
+//! last 32 KiB looks like the end. Then synced groups are cut off, an older hard state is found, and
 //! the shorter chain is valid. The file `durable` shows the damage only if the store was idle after
 //! these groups. [`RecoveredLog::cut_off_bytes`] is always zero, since RocksDB does not report it.
 
@@ -40,21 +40,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_core::{Ballot, Entry, Index, LogSummary, NodeId, Position, SnapshotMeta};
+use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use self::reader::{IndexRange, RocksLogReader, SharedLog};
 use self::recovery::{DURABLE, Recovered};
 use self::rows::{Group, HEAD, Head};
+use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
 use crate::files::{File, Files, Lock, OsFiles};
-use crate::folder::{FolderId, lock};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::random::Random;
 use crate::rocksdb::database::{Rocks, corrupt, failed, invalid_input};
-use crate::rocksdb::folder;
+use crate::rocksdb::directory;
 
-/// The name of the folder of the database.
+/// The name of the directory of the database.
 const DATABASE: &str = "db";
 
 /// The longest payload of an entry, in bytes. RocksDB does not support much longer values.
@@ -67,7 +67,7 @@ pub struct RocksLogConfig {
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The id of a new folder is derived from it.
+    /// A new random number at each start. The id of a new directory is derived from it.
     pub seed: u64,
     /// How many bytes are buffered in memory before they are written to a file.
     pub write_buffer_bytes: usize,
@@ -88,7 +88,7 @@ impl RocksLogConfig {
 
 /// A [`LogStore`] on RocksDB; see the [module](self) for the damage that it cannot detect.
 ///
-/// Readers keep the database open. Drop them before the same folder is opened again in this
+/// Readers keep the database open. Drop them before the same directory is opened again in this
 /// process.
 pub struct RocksLog {
     shared: Arc<SharedLog>,
@@ -105,32 +105,32 @@ pub struct RocksLog {
 }
 
 impl RocksLog {
-    /// Opens the log in a folder, or creates it there.
+    /// Opens the log in a directory, or creates it there.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] if the folder is in use, belongs to another node or cluster, or
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, or
     /// has another format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if something is
     /// missing or damaged. Otherwise if an I/O operation fails.
-    pub fn open(folder: &Path, config: RocksLogConfig) -> Result<RocksLog, StorageError> {
-        let files =
-            OsFiles::new(folder).map_err(|error| folder::failed("create", folder, error))?;
+    pub fn open(directory: &Path, config: RocksLogConfig) -> Result<RocksLog, StorageError> {
+        let files = OsFiles::new(directory)
+            .map_err(|error| directory::failed("create", directory, error))?;
         let lock = lock(&files)?;
-        let storage_id = match FolderId::read(&files)? {
+        let storage_id = match DirectoryId::read(&files)? {
             Some(id) => {
                 id.check(&files, config.node, config.cluster)?;
                 id.storage_id
             }
-            None => create(&files, folder, &config)?,
+            None => create(&files, directory, &config)?,
         };
-        let path = folder.join(DATABASE);
+        let path = directory.join(DATABASE);
         let rocks = recovery::open(&path, config.write_buffer_bytes, false)?;
         let Recovered { head, log } = recovery::recover(&rocks, &path, &files)?;
         let durable = files.open(DURABLE).or_else(|_| files.create(DURABLE));
         let durable =
             durable.map_err(|error| StorageError::io("open", files.describe(DURABLE), error))?;
         let recovered = RecoveredLog {
-            ballot: head.ballot,
+            hard_state: head.hard_state,
             log: log.clone(),
             committed: log.base().index,
             cut_off_bytes: 0,
@@ -149,18 +149,18 @@ impl RocksLog {
         })
     }
 
-    /// The random id of the folder, chosen when it was created.
+    /// The random id of the directory, chosen when it was created.
     pub fn storage_id(&self) -> u64 {
         self.storage_id
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are refused.
+    /// Runs a step that changes the disk. After an error, all later steps are rejected.
     fn guarded(
         &mut self,
         step: impl FnOnce(&mut RocksLog) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         if self.failed {
-            return Err(StorageError::refused_after_error(self.folder().display().to_string()));
+            return Err(StorageError::rejected_after_error(self.directory().display().to_string()));
         }
         let done = step(self);
         self.failed = done.is_err();
@@ -184,15 +184,15 @@ impl RocksLog {
         // From now on nobody reads the entries that this write removes. The new entries can be read
         // when they are durable.
         self.shared.shrink(range_of(&self.log));
-        write_synced(&self.shared.rocks, self.folder(), batch)?;
+        write_synced(&self.shared.rocks, self.directory(), batch)?;
         self.shared.publish(range_of(&self.log));
         Ok(())
     }
 
-    /// Updates the summary of the log and the batch, or refuses a write that does not fit.
+    /// Updates the summary of the log and the batch, or rejects a write that does not fit.
     fn perform(&mut self, write: &LogWrite, group: &mut GroupBuilder) -> Result<(), StorageError> {
         match write {
-            LogWrite::Ballot(ballot) => self.head.ballot = *ballot,
+            LogWrite::HardState(hard_state) => self.head.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries, group)?,
             LogWrite::Purge(meta) => {
                 if !self.log.holds(meta.position) {
@@ -234,7 +234,7 @@ impl RocksLog {
                 )));
             }
             self.log.append(entry).map_err(|broken| StorageError::BrokenLog {
-                file: self.folder().display().to_string(),
+                file: self.directory().display().to_string(),
                 broken,
             })?;
             group.put_entry(entry);
@@ -250,19 +250,19 @@ impl RocksLog {
         }
         let key = rows::entry_key(index);
         let row = self.shared.rocks.get_pinned(key);
-        let row = row.map_err(|error| failed("read", self.folder(), &error))?;
+        let row = row.map_err(|error| failed("read", self.directory(), &error))?;
         let row =
-            row.ok_or_else(|| corrupt(self.folder(), &format!("its entry {index} is gone")))?;
-        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(self.folder(), what))?;
+            row.ok_or_else(|| corrupt(self.directory(), &format!("its entry {index} is gone")))?;
+        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(self.directory(), what))?;
         Ok(row.group)
     }
 
-    fn folder(&self) -> &Path {
-        &self.shared.folder
+    fn directory(&self) -> &Path {
+        &self.shared.directory
     }
 
     fn invalid_input(&self, what: String) -> StorageError {
-        invalid_input("write", self.folder(), what)
+        invalid_input("write", self.directory(), what)
     }
 }
 
@@ -281,7 +281,7 @@ impl LogStore for RocksLog {
             if store.recorded == number {
                 return Ok(());
             }
-            let path = || store.folder().with_file_name(DURABLE).display().to_string();
+            let path = || store.directory().with_file_name(DURABLE).display().to_string();
             store
                 .durable
                 .write_at(0, &recovery::durable_row(number))
@@ -324,7 +324,7 @@ impl GroupBuilder {
     }
 }
 
-/// Creates a log in a folder without an identity, and returns its storage id. The identity is
+/// Creates a log in a directory without an identity, and returns its storage id. The identity is
 /// written last. What a crash leaves before that is removed by the next attempt.
 fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, StorageError> {
     let path = root.join(DATABASE);
@@ -332,7 +332,7 @@ fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, 
     let rocks = recovery::open(&path, config.write_buffer_bytes, true)?;
     let mut head = Head {
         group: Group { number: 0, previous: 0, checksum: 0 },
-        ballot: Ballot::default(),
+        hard_state: HardState::default(),
         end: config.bootstrap.position,
         base: config.bootstrap.clone(),
     };
@@ -341,15 +341,15 @@ fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, 
     batch.put(rows::group_key(0), head.group.encode());
     batch.put(HEAD, head.encode());
     write_synced(&rocks, &path, batch)?;
-    folder::sync(root)?;
+    directory::sync(root)?;
     let storage_id = Random::new(config.seed).next();
-    FolderId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
+    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
 }
 
 /// Removes a database without groups, which an interrupted creation has left.
 fn remove_empty_database(path: &PathBuf, config: &RocksLogConfig) -> Result<(), StorageError> {
-    let failed = |error| folder::failed("remove", path, error);
+    let failed = |error| directory::failed("remove", path, error);
     if !path.try_exists().map_err(failed)? {
         return Ok(());
     }
@@ -357,16 +357,16 @@ fn remove_empty_database(path: &PathBuf, config: &RocksLogConfig) -> Result<(), 
     if path.join("CURRENT").try_exists().map_err(failed)? {
         let rocks = recovery::open(path, config.write_buffer_bytes, false)?;
         if !recovery::has_no_groups(&rocks, path)? {
-            return Err(corrupt(path, "it holds a log, but the folder's identity is gone"));
+            return Err(corrupt(path, "it holds a log, but the directory's identity is gone"));
         }
     }
     fs::remove_dir_all(path).map_err(failed)
 }
 
-fn write_synced(rocks: &Rocks, folder: &Path, batch: WriteBatch) -> Result<(), StorageError> {
+fn write_synced(rocks: &Rocks, directory: &Path, batch: WriteBatch) -> Result<(), StorageError> {
     let mut options = WriteOptions::default();
     options.set_sync(true);
-    rocks.write_opt(batch, &options).map_err(|error| failed("write", folder, &error))
+    rocks.write_opt(batch, &options).map_err(|error| failed("write", directory, &error))
 }
 
 fn range_of(log: &LogSummary) -> IndexRange {

@@ -33,7 +33,7 @@ impl IndexRange {
 /// before a write removes entries, and grows after a write is durable. So every entry in it exists.
 pub(super) struct SharedLog {
     pub(super) rocks: Rocks,
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     readable: Mutex<Readable>,
 }
 
@@ -45,8 +45,8 @@ struct Readable {
 }
 
 impl SharedLog {
-    pub(super) fn new(rocks: Rocks, folder: PathBuf, range: IndexRange) -> SharedLog {
-        SharedLog { rocks, folder, readable: Mutex::new(Readable { range, changes: 0 }) }
+    pub(super) fn new(rocks: Rocks, directory: PathBuf, range: IndexRange) -> SharedLog {
+        SharedLog { rocks, directory, readable: Mutex::new(Readable { range, changes: 0 }) }
     }
 
     /// Removes from the readable range what a write is about to remove. `range` is the range after
@@ -79,8 +79,9 @@ impl SharedLog {
         let mut bytes = 0;
         let mut entries: Vec<Entry> = Vec::new();
         for (row, index) in self.rocks.iterator_opt(IteratorMode::Start, bounds).zip(first.0..) {
-            let (key, row) = row.map_err(|error| failed("read", &self.folder, &error))?;
-            let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(&self.folder, what))?;
+            let (key, row) = row.map_err(|error| failed("read", &self.directory, &error))?;
+            let row =
+                rows::decode_entry(&key, &row).map_err(|what| corrupt(&self.directory, what))?;
             bytes += row.entry.size();
             if row.entry.index.0 != index || (bytes > max_bytes && !entries.is_empty()) {
                 break;
@@ -109,7 +110,7 @@ impl LogReader for RocksLogReader {
             }
             // If the range did not change, the entry was not purged or replaced: it is lost.
             if shared.readable().changes == before.changes {
-                return Err(corrupt(&shared.folder, &format!("its entry {first} is gone")));
+                return Err(corrupt(&shared.directory, &format!("its entry {first} is gone")));
             }
         }
     }

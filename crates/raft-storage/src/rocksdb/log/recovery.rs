@@ -27,7 +27,7 @@ pub(super) struct Recovered {
 
 /// Opens the database. With `create`, it must not exist and is created.
 pub(super) fn open(
-    folder: &Path,
+    directory: &Path,
     write_buffer_bytes: usize,
     create: bool,
 ) -> Result<Rocks, StorageError> {
@@ -35,35 +35,35 @@ pub(super) fn open(
     configure(&mut options, write_buffer_bytes);
     options.create_if_missing(create);
     options.set_error_if_exists(create);
-    Rocks::open(&options, folder).map_err(|error| {
-        if create { failed("create", folder, &error) } else { failed_to_open(folder, &error) }
+    Rocks::open(&options, directory).map_err(|error| {
+        if create { failed("create", directory, &error) } else { failed_to_open(directory, &error) }
     })
 }
 
-/// Reads and checks all rows. `folder` is the database's own folder. `files` gives access to its
-/// parent folder, which contains the file `durable`.
+/// Reads and checks all rows. `directory` is the database's own directory. `files` gives access to its
+/// parent directory, which contains the file `durable`.
 pub(super) fn recover(
     rocks: &Rocks,
-    folder: &Path,
+    directory: &Path,
     files: &dyn Files,
 ) -> Result<Recovered, StorageError> {
-    let head = rocks.get(HEAD).map_err(|error| failed("read", folder, &error))?;
-    let head = head.ok_or_else(|| corrupt(folder, "it has no head"))?;
-    let mut head = Head::decode(&head).map_err(|what| corrupt(folder, what))?;
-    let oldest = check_groups(rocks, folder, &mut head)?;
-    let log = check_entries(rocks, folder, &head, oldest)?;
+    let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
+    let head = head.ok_or_else(|| corrupt(directory, "it has no head"))?;
+    let mut head = Head::decode(&head).map_err(|what| corrupt(directory, what))?;
+    let oldest = check_groups(rocks, directory, &mut head)?;
+    let log = check_entries(rocks, directory, &head, oldest)?;
     let durable = read_durable(files)?;
     if durable.is_some_and(|durable| durable > head.group.number) {
-        return Err(corrupt(folder, "its last groups are gone, though they were durable"));
+        return Err(corrupt(directory, "its last groups are gone, though they were durable"));
     }
     Ok(Recovered { head, log })
 }
 
 /// Whether nothing was written to the database after its creation, which may be incomplete.
-pub(super) fn has_no_groups(rocks: &Rocks, folder: &Path) -> Result<bool, StorageError> {
-    let head = rocks.get(HEAD).map_err(|error| failed("read", folder, &error))?;
+pub(super) fn has_no_groups(rocks: &Rocks, directory: &Path) -> Result<bool, StorageError> {
+    let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.map(|row| Head::decode(&row)).transpose();
-    let head = head.map_err(|what| corrupt(folder, what))?;
+    let head = head.map_err(|what| corrupt(directory, what))?;
     Ok(head.is_none_or(|head| head.group.number == 0))
 }
 
@@ -87,28 +87,28 @@ fn configure(options: &mut Options, write_buffer_bytes: usize) {
 
 /// Follows the chain of groups to the head, and adds to the head what only the row of its group
 /// has. Returns the number of the oldest group.
-fn check_groups(rocks: &Rocks, folder: &Path, head: &mut Head) -> Result<u64, StorageError> {
+fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64, StorageError> {
     let mut before: Option<Group> = None;
     let mut oldest = None;
     let mut bounds = ReadOptions::default();
     bounds.set_iterate_lower_bound(rows::group_key(0));
     bounds.set_iterate_upper_bound(GROUPS_END);
     for row in rocks.iterator_opt(IteratorMode::Start, bounds) {
-        let (key, row) = row.map_err(|error| failed("read", folder, &error))?;
-        let group = Group::decode(&key, &row).map_err(|what| corrupt(folder, what))?;
+        let (key, row) = row.map_err(|error| failed("read", directory, &error))?;
+        let group = Group::decode(&key, &row).map_err(|what| corrupt(directory, what))?;
         let linked = before.is_none_or(|before| {
             group.number == before.number + 1 && group.previous == before.checksum
         });
         if !linked {
             let what = format!("its group {} does not follow the one before", group.number);
-            return Err(corrupt(folder, &what));
+            return Err(corrupt(directory, &what));
         }
         oldest.get_or_insert(group.number);
         before = Some(group);
     }
     let last = before
         .filter(|last| (last.number, last.checksum) == (head.group.number, head.group.checksum));
-    let last = last.ok_or_else(|| corrupt(folder, "its head names another last group"))?;
+    let last = last.ok_or_else(|| corrupt(directory, "its head names another last group"))?;
     head.group = last;
     Ok(oldest.unwrap_or(last.number))
 }
@@ -116,7 +116,7 @@ fn check_groups(rocks: &Rocks, folder: &Path, head: &mut Head) -> Result<u64, St
 /// Reads all entries from the base to the end.
 fn check_entries(
     rocks: &Rocks,
-    folder: &Path,
+    directory: &Path,
     head: &Head,
     oldest: u64,
 ) -> Result<LogSummary, StorageError> {
@@ -127,34 +127,34 @@ fn check_entries(
     bounds.set_iterate_lower_bound(rows::entry_key(Index(0)));
     bounds.set_iterate_upper_bound(ENTRIES_END);
     for row in rocks.iterator_opt(IteratorMode::Start, bounds) {
-        let (key, row) = row.map_err(|error| failed("read", folder, &error))?;
-        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(folder, what))?;
+        let (key, row) = row.map_err(|error| failed("read", directory, &error))?;
+        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(directory, what))?;
         let index = row.entry.index;
         let next = log.last().index.next();
         if index != next {
             let what = format!("it has entry {index} where entry {next} must follow");
-            return Err(corrupt(folder, &what));
+            return Err(corrupt(directory, &what));
         }
         if row.group < group || row.group > head.group.number {
             let (found, last) = (row.group, head.group.number);
             let what = format!("entry {index} is of group {found}, not of {group} to {last}");
-            return Err(corrupt(folder, &what));
+            return Err(corrupt(directory, &what));
         }
         group = row.group;
         if group == head.group.number {
             last_group.push((index, row.checksum));
         }
         log.append(&row.entry).map_err(|broken| StorageError::BrokenLog {
-            file: folder.display().to_string(),
+            file: directory.display().to_string(),
             broken,
         })?;
     }
     if log.last() != head.end {
         let what = format!("it ends with {}, and not with {}", log.last(), head.end);
-        return Err(corrupt(folder, &what));
+        return Err(corrupt(directory, &what));
     }
     if head.group_checksum(last_group.into_iter()) != head.group.checksum {
-        return Err(corrupt(folder, "its last group does not match its checksum"));
+        return Err(corrupt(directory, "its last group does not match its checksum"));
     }
     Ok(log)
 }

@@ -7,7 +7,7 @@
 //!   e index u64   group u64, term u64, kind u8, format u8, request, payload, checksum
 //!   g number u64  previous u32, checksum of the group u32, checksum
 //!   h             number u64, checksum of the group u32,
-//!                 ballot: term u64, has-vote u8, vote u64,
+//!                 hard state: term u64, has-vote u8, vote u64,
 //!                 end: term u64, index u64, base: meta, checksum
 //! ```
 //!
@@ -15,9 +15,9 @@
 //! `encoding` describes a request and a meta.
 
 use bytes::{BufMut, Bytes};
-use raft_core::{Ballot, Entry, EntryKind, Index, NodeId, Position, SnapshotMeta, Term};
+use raft_core::{Entry, EntryKind, HardState, Index, NodeId, Position, SnapshotMeta, Term};
 
-use crate::encoding::{Reader, put_ballot, put_meta, put_position, put_request};
+use crate::encoding::{Reader, put_hard_state, put_meta, put_position, put_request};
 
 const ENTRY: u8 = b'e';
 const GROUP: u8 = b'g';
@@ -57,7 +57,7 @@ pub(super) struct Group {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) group: Group,
-    pub(super) ballot: Ballot,
+    pub(super) hard_state: HardState,
     /// The position of the last entry.
     pub(super) end: Position,
     /// The position before the first entry, and the membership there.
@@ -103,15 +103,15 @@ impl Head {
         let term = Term(reader.u64()?);
         let voted = reader.u8()? != 0;
         let vote = Some(NodeId(reader.u64()?)).filter(|_| voted);
-        let ballot = Ballot { term, vote };
+        let hard_state = HardState { term, vote };
         let end = reader.position()?;
         let base = reader.meta()?;
         at_end(&reader)?;
-        Ok(Head { group: Group { number, previous: 0, checksum }, ballot, end, base })
+        Ok(Head { group: Group { number, previous: 0, checksum }, hard_state, end, base })
     }
 
     fn put_state(&self, out: &mut Vec<u8>) {
-        put_ballot(out, &self.ballot);
+        put_hard_state(out, &self.hard_state);
         put_position(out, &self.end);
         put_meta(out, &self.base);
     }
@@ -205,7 +205,7 @@ mod tests {
         let membership = Membership::of_voters([NodeId(1)]);
         Head {
             group: Group { number: 5, previous: 0, checksum: 9 },
-            ballot: Ballot { term: Term(3), vote: Some(NodeId(2)) },
+            hard_state: HardState { term: Term(3), vote: Some(NodeId(2)) },
             end: Position::new(3, 12),
             base: SnapshotMeta { position: Position::new(1, 4), membership },
         }
@@ -248,14 +248,14 @@ mod tests {
          00000000000000000000000000010000000100000000000000000000000000000000000000008f\
          d3d75e";
 
-    fn all_flips(row: &[u8], refused: impl Fn(&[u8]) -> bool) {
+    fn all_flips(row: &[u8], rejected: impl Fn(&[u8]) -> bool) {
         for bit in 0..row.len() * 8 {
             let mut flipped = row.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(refused(&flipped), "bit {bit}");
+            assert!(rejected(&flipped), "bit {bit}");
         }
         for length in 0..row.len() {
-            assert!(refused(&row[..length]), "the first {length} bytes");
+            assert!(rejected(&row[..length]), "the first {length} bytes");
         }
     }
 }

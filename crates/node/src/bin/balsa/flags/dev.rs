@@ -15,7 +15,7 @@ const FLAGS: &[Flag] = &[
     implemented("nodes", Kind::Number, "3", "how many nodes: odd, 9 at most"),
     implemented("base-port", Kind::Number, "2379", "the first port for clients"),
     implemented("host", Kind::Text, "127.0.0.1", "the address that all listen at"),
-    implemented("data-dir", Kind::Text, "balsa-dev", "where their folders are"),
+    implemented("data-dir", Kind::Text, "balsa-dev", "where their directories are"),
 ];
 
 /// The settings of `balsa dev`.
@@ -27,7 +27,7 @@ pub struct DevSettings {
     pub base_port: u16,
     /// The address that all nodes listen at.
     pub host: IpAddr,
-    /// The folder for the data of all nodes.
+    /// The directory for the data of all nodes.
     pub data_dir: PathBuf,
 }
 
@@ -60,7 +60,7 @@ impl DevSettings {
         Ok(Some(DevSettings { nodes, base_port, host, data_dir: text("data-dir").into() }))
     }
 
-    /// The flags that define the cluster, without its folder.
+    /// The flags that define the cluster, without its directory.
     pub fn cluster_flags(&self) -> String {
         format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
     }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_clusters_are_refused() {
+    fn invalid_clusters_are_rejected() {
         for line in [
             "--nodes 2",
             "--nodes 11",

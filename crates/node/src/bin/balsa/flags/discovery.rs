@@ -12,7 +12,7 @@ use super::values::Values;
 /// The flags that say who the members are. Only one of them may be set.
 const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
 
-/// Where a node with an empty data folder finds the other members.
+/// Where a node with an empty data directory finds the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
     /// In the SRV records of a domain.
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_contradict_each_other_are_refused() {
+    fn flags_that_contradict_each_other_are_rejected() {
         for (line, why) in [
             ("--discovery-srv=a --initial-cluster=default=http://a:1", "multiple discovery"),
             ("--discovery-srv=a --discovery-endpoints=a:1", "multiple discovery"),
@@ -139,8 +139,8 @@ mod tests {
             ("--discovery-token=t --discovery-endpoints=a:1 --discovery-key=k", "both be set"),
             ("--discovery=https://discovery.etcd.io/a", "use --discovery-endpoints"),
         ] {
-            let refused = discovery(line).expect_err(line).to_string();
-            assert!(refused.contains(why), "{line}: {refused}");
+            let rejected = discovery(line).expect_err(line).to_string();
+            assert!(rejected.contains(why), "{line}: {rejected}");
         }
     }
 }

@@ -364,7 +364,7 @@ peer-transport-security:
     }
 
     #[test]
-    fn keys_that_must_not_be_ignored_are_refused() {
+    fn keys_that_must_not_be_ignored_are_rejected() {
         for (text, why) in [
             ("[a]", "it must hold keys with values"),
             ("name: {a: b}", "name: the value must be a text"),
@@ -374,8 +374,8 @@ peer-transport-security:
             ("discovery-config: {client: {auth: {token: a}}}", "the key token is not known"),
             ("a: [", ""),
         ] {
-            let refused = parsed(text).0.expect_err(text);
-            assert!(refused.contains(why), "{text}: {refused}");
+            let rejected = parsed(text).0.expect_err(text);
+            assert!(rejected.contains(why), "{text}: {rejected}");
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! There are three kinds of flags. Some are implemented. Some have no effect and do no harm; these
 //! are accepted with a warning. Some promise a protection that is not implemented; these are
-//! refused, so that nobody relies on it.
+//! rejected, so that nobody relies on it.
 
 mod dev;
 mod discovery;
@@ -22,7 +22,7 @@ use table::{EXPERIMENTAL, Flag, Kind};
 
 pub use dev::DevSettings;
 pub use discovery::Discovery;
-pub use settings::{ClusterState, Founder, LogFormat, Settings, Sockets, founders};
+pub use settings::{ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members};
 pub use values::Values;
 
 /// What the program should do.
@@ -228,8 +228,8 @@ mod tests {
 
     #[test]
     fn with_a_file_only_the_file_counts() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("balsa.yaml");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("balsa.yaml");
         std::fs::write(&path, "max-txn-ops: 9").expect("a file");
         let line = format!("--config-file {} --name l", path.display());
         let (settings, warnings) = served(&line, &[("ETCD_NAME", "e")]);
@@ -242,8 +242,8 @@ mod tests {
     /// All keys of etcd's sample configuration, with their values.
     #[test]
     fn the_sample_configuration_of_etcd_is_accepted() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("etcd.yaml");
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("etcd.yaml");
         std::fs::write(&path, SAMPLE).expect("a file");
         let (settings, warnings) = served(&format!("--config-file {}", path.display()), &[]);
         assert_eq!((settings.name.as_str(), settings.snapshot_count), ("default", Some(10_000)));
@@ -315,15 +315,15 @@ tls-max-version: 'TLS1.3'
 ";
 
     #[test]
-    fn harmless_flags_cause_warnings_and_missing_protection_is_refused() {
+    fn harmless_flags_cause_warnings_and_missing_protection_is_rejected() {
         let (_, warnings) = served("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
         let expected = [
-            "--wal-dir has no effect: the log has no folder of its own; it is in --data-dir",
+            "--wal-dir has no effect: the log has no directory of its own; it is in --data-dir",
             "--max-wals has no effect",
         ];
         assert_eq!(warnings, expected);
-        let refused = task("--client-cert-auth", &[]).expect_err("it protects nothing");
-        assert!(refused.to_string().contains("it needs --trusted-ca-file"), "{refused}");
+        let rejected = task("--client-cert-auth", &[]).expect_err("it protects nothing");
+        assert!(rejected.to_string().contains("it needs --trusted-ca-file"), "{rejected}");
         let (_, warnings) = served("--client-cert-auth=false", &[]);
         assert_eq!(warnings, Vec::<String>::new());
     }
@@ -361,7 +361,7 @@ tls-max-version: 'TLS1.3'
     }
 
     #[test]
-    fn invalid_flags_are_refused() {
+    fn invalid_flags_are_rejected() {
         for (line, message) in [
             ("serve", "\"serve\" is not a valid flag; see balsa --help"),
             ("-- serve", "\"serve\" is not a valid flag; see balsa --help"),

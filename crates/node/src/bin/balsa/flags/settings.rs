@@ -32,9 +32,9 @@ pub type Sockets = Vec<(ListenAddress, Encryption)>;
 pub struct Settings {
     /// The name of the member.
     pub name: String,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// The folder that etcd would use without `--data-dir`.
+    /// The directory that etcd would use without `--data-dir`.
     pub etcd_data_dir: Option<PathBuf>,
     /// The addresses to listen at for peers.
     pub listen_peer: Sockets,
@@ -53,8 +53,8 @@ pub struct Settings {
     /// The URLs at which peers reach this node.
     pub advertised: Vec<String>,
     /// All founding members, with this one.
-    pub founders: Vec<Founder>,
-    /// Where the other founders are found. Until then, `founders` has only this member.
+    pub initial_members: Vec<InitialMember>,
+    /// Where the other initial members are found. Until then, `initial_members` has only this member.
     pub discovery: Option<Discovery>,
     /// The token that distinguishes clusters with the same addresses.
     pub token: String,
@@ -134,23 +134,23 @@ pub struct Settings {
 
 /// A member that `--initial-cluster` names. Without that flag, this node is the only one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founder {
+pub struct InitialMember {
     /// Its name.
     pub name: String,
     /// The URLs at which its peers reach it.
     pub peer_urls: Vec<String>,
 }
 
-impl Founder {
-    pub fn new(name: String, urls: &[Url]) -> Founder {
-        Founder { name, peer_urls: urls.iter().map(Url::to_string).collect() }
+impl InitialMember {
+    pub fn new(name: String, urls: &[Url]) -> InitialMember {
+        InitialMember { name, peer_urls: urls.iter().map(Url::to_string).collect() }
     }
 }
 
 /// Whether the cluster exists already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// This node is one of its founders.
+    /// This node is one of its initial members.
     New,
     /// This node joins it.
     Existing,
@@ -179,7 +179,7 @@ impl Settings {
         let (heartbeat_interval, election_timeout) = times(values)?;
         let (data_dir, etcd_data_dir) = match values.text("data-dir") {
             "" => (format!("{name}.balsa"), Some(PathBuf::from(format!("{name}.etcd")))),
-            folder => (folder.to_owned(), None),
+            directory => (directory.to_owned(), None),
         };
         let discovery = Discovery::read(values)?;
         Ok(Settings {
@@ -193,9 +193,9 @@ impl Settings {
             peer_tls: tls::PEER.read(values)?,
             client_urls: client_urls(values)?,
             advertised: advertised.iter().map(Url::to_string).collect(),
-            founders: match discovery {
-                Some(_) => vec![Founder::new(name.clone(), &advertised)],
-                None => founders(values, &name, &advertised)?,
+            initial_members: match discovery {
+                Some(_) => vec![InitialMember::new(name.clone(), &advertised)],
+                None => initial_members(values, &name, &advertised)?,
             },
             discovery,
             token: values.text("initial-cluster-token").to_owned(),
@@ -383,7 +383,7 @@ fn quota(values: &Values) -> Result<Option<u64>, FlagError> {
 }
 
 /// As in etcd, a plain number means hours or revisions, and 0 keeps everything. With revisions a
-/// duration is refused; etcd converts it to a number of nanoseconds.
+/// duration is rejected; etcd converts it to a number of nanoseconds.
 fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, FlagError> {
     let name = "auto-compaction-retention";
     let is_by_time =
@@ -513,11 +513,11 @@ fn empty(name: &str) -> FlagError {
 ///
 /// This member must be among them. Whether its URLs match the advertised ones is checked when the
 /// cluster is founded.
-pub fn founders(
+pub fn initial_members(
     values: &Values,
     name: &str,
     advertised: &[Url],
-) -> Result<Vec<Founder>, FlagError> {
+) -> Result<Vec<InitialMember>, FlagError> {
     let text = values.text("initial-cluster");
     let fault = |why: String| Err(FlagError::invalid("initial-cluster", text, why));
     if text.is_empty() {
@@ -545,7 +545,9 @@ pub fn founders(
     }
     match members.get(name) {
         None => fault(format!("it does not have the member {name:?}, which --name says this is")),
-        Some(_) => Ok(members.into_iter().map(|(name, urls)| Founder::new(name, &urls)).collect()),
+        Some(_) => {
+            Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
+        }
     }
 }
 
@@ -555,7 +557,7 @@ fn single_member(
     values: &Values,
     name: &str,
     advertised: &[Url],
-) -> Result<Vec<Founder>, FlagError> {
+) -> Result<Vec<InitialMember>, FlagError> {
     if values.is_given("initial-advertise-peer-urls") && !values.is_given("name") {
         return Err(FlagError::Invalid(
             "--initial-advertise-peer-urls is set, but neither --name nor --initial-cluster \
@@ -563,7 +565,7 @@ fn single_member(
                 .to_owned(),
         ));
     }
-    Ok(vec![Founder::new(name.to_owned(), advertised)])
+    Ok(vec![InitialMember::new(name.to_owned(), advertised)])
 }
 
 #[cfg(test)]
@@ -652,13 +654,13 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_is_named_after_the_member() {
+    fn the_directory_is_named_after_the_member() {
         let settings = settings(&[("name", "n1")]).expect("the flags are valid");
         assert_eq!(settings.data_dir, PathBuf::from("n1.balsa"));
     }
 
     #[test]
-    fn invalid_settings_are_refused() {
+    fn invalid_settings_are_rejected() {
         let client = "http://127.0.0.1:1";
         for (given, why) in [
             (&[("name", "")][..], "a name is needed"),
@@ -699,16 +701,16 @@ mod tests {
             (&[("grpc-keepalive-timeout", "5")], "no time"),
             (&[("pre-vote", "maybe")], "neither true nor false"),
         ] {
-            let refused = settings(given).expect_err(why).to_string();
-            assert!(refused.contains(why), "{refused}");
+            let rejected = settings(given).expect_err(why).to_string();
+            assert!(rejected.contains(why), "{rejected}");
         }
     }
 
-    fn founding(given: &[(&'static str, &str)]) -> Result<Vec<Founder>, FlagError> {
+    fn founding(given: &[(&'static str, &str)]) -> Result<Vec<InitialMember>, FlagError> {
         let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
         let values = Values::new(given.collect());
         let advertised = values.urls("initial-advertise-peer-urls")?;
-        founders(&values, values.text("name"), &advertised)
+        initial_members(&values, values.text("name"), &advertised)
     }
 
     #[test]
@@ -719,7 +721,7 @@ mod tests {
             ("initial-advertise-peer-urls", "http://b:1,http://b:2"),
         ]);
         let expected = [("a", vec!["http://a:1"]), ("b", vec!["http://b:1", "http://b:2"])].map(
-            |(name, urls)| Founder {
+            |(name, urls)| InitialMember {
                 name: name.to_owned(),
                 peer_urls: urls.into_iter().map(str::to_owned).collect(),
             },
@@ -738,7 +740,7 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_clusters_are_refused() {
+    fn inconsistent_clusters_are_rejected() {
         let cluster = |text| [("name", "a"), ("initial-cluster", text)];
         let own = "a=http://localhost:2380";
         for (given, why) in [
@@ -748,8 +750,8 @@ mod tests {
             (cluster(&format!("{own},b=http://localhost:2380")).as_slice(), "the same peer URL"),
             (&[("initial-advertise-peer-urls", "http://a:1")], "set --initial-cluster"),
         ] {
-            let refused = founding(given).expect_err(why).to_string();
-            assert!(refused.contains(why), "{refused}");
+            let rejected = founding(given).expect_err(why).to_string();
+            assert!(rejected.contains(why), "{rejected}");
         }
     }
 }

@@ -153,7 +153,7 @@ impl PortTls {
         }
     }
 
-    /// Reads the certificates, or makes them in the data folder.
+    /// Reads the certificates, or makes them in the data directory.
     pub fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
         let (port, mut config) = (self.port, self.config.clone());
         if let Some(self_signed) = &self.self_signed {
@@ -180,17 +180,19 @@ impl SelfSigned {
         }
     }
 
-    /// Keeps the files in a folder if they are valid. A crash can leave invalid ones, and the next
+    /// Keeps the files in a directory if they are valid. A crash can leave invalid ones, and the next
     /// start replaces them.
-    fn find_or_create(&self, folder: &Path) -> Result<CertFiles, TlsError> {
-        let files =
-            CertFiles { cert_file: folder.join("cert.pem"), key_file: folder.join("key.pem") };
+    fn find_or_create(&self, directory: &Path) -> Result<CertFiles, TlsError> {
+        let files = CertFiles {
+            cert_file: directory.join("cert.pem"),
+            key_file: directory.join("key.pem"),
+        };
         if files.are_valid() {
             return Ok(files);
         }
-        let (cert, key) = self.generate().map_err(|error| TlsError::file(folder, error))?;
-        // This may create the data folder, which must survive a loss of power.
-        OsFiles::new(folder).map_err(|error| TlsError::file(folder, error))?;
+        let (cert, key) = self.generate().map_err(|error| TlsError::file(directory, error))?;
+        // This may create the data directory, which must survive a loss of power.
+        OsFiles::new(directory).map_err(|error| TlsError::file(directory, error))?;
         for (path, pem, mode) in [(&files.key_file, key, 0o600), (&files.cert_file, cert, 0o644)] {
             let mut options = OpenOptions::new();
             let file = options.write(true).create(true).truncate(true).mode(mode).open(path);
@@ -256,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_that_would_not_protect_are_refused() {
+    fn flags_that_would_not_protect_are_rejected() {
         for (given, why) in [
             ("cert-file=a", "--cert-file and --key-file must both be set"),
             ("peer-client-key-file=a", "must both be set"),
@@ -274,24 +276,25 @@ mod tests {
         ] {
             let flags = given.split(' ').filter_map(|flag| flag.split_once('='));
             let values = Values::new(flags.map(|(name, text)| (name, text.to_owned())).collect());
-            let refused = CLIENT.read(&values).and(PEER.read(&values)).expect_err(given);
-            assert!(refused.to_string().contains(why), "{given}: {refused}");
+            let rejected = CLIENT.read(&values).and(PEER.read(&values)).expect_err(given);
+            assert!(rejected.to_string().contains(why), "{given}: {rejected}");
         }
     }
 
     #[test]
     fn a_self_signed_certificate_is_kept_while_it_is_valid() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let self_signed = SelfSigned { hosts: vec!["::1".to_owned()], years: 1 };
         let key = || {
-            let files = self_signed.find_or_create(folder.path()).expect("the folder is writable");
+            let files =
+                self_signed.find_or_create(directory.path()).expect("the directory is writable");
             let mode = fs::metadata(&files.key_file).expect("it exists").permissions().mode();
             assert_eq!(mode & 0o077, 0, "only the owner may read the key");
             fs::read(files.key_file).expect("it exists")
         };
         let first = key();
         assert_eq!(key(), first);
-        fs::write(folder.path().join("cert.pem"), "").expect("it is writable");
+        fs::write(directory.path().join("cert.pem"), "").expect("it is writable");
         assert_ne!(key(), first);
     }
 }

@@ -28,7 +28,7 @@ impl Values {
         Values { flags, given }
     }
 
-    /// Refuses flags that promise something that is not implemented, and warns about flags without
+    /// Rejects flags that promise something that is not implemented, and warns about flags without
     /// effect.
     pub fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
         for flag in self.flags {
@@ -273,7 +273,7 @@ impl Url {
         }
     }
 
-    /// The address to listen at. Host names other than `localhost` are refused, since their address
+    /// The address to listen at. Host names other than `localhost` are rejected, since their address
     /// may change.
     pub fn bind_address(&self) -> Result<ListenAddress, String> {
         let (host, port) = match &self.address {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_urls_are_refused() {
+    fn invalid_urls_are_rejected() {
         for (text, why) in [
             ("localhost:2379", "scheme"),
             ("unix://", "path"),
@@ -344,8 +344,8 @@ mod tests {
             ("http://:1", "host"),
             ("http://::1:1", "brackets"),
         ] {
-            let refused = Url::parse(text).expect_err(text);
-            assert!(refused.contains(why), "{text}: {refused}");
+            let rejected = Url::parse(text).expect_err(text);
+            assert!(rejected.contains(why), "{text}: {rejected}");
         }
     }
 

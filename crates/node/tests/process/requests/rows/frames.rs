@@ -85,7 +85,7 @@ fn headers() -> Vec<Row> {
     ]
 }
 
-/// Authentication is not enabled, so the node must refuse logins with this reason.
+/// Authentication is not enabled, so the node must reject logins with this reason.
 fn logins() -> Vec<Row> {
     let login = |name: &str, password: &str| {
         let login = AuthenticateRequest { name: name.into(), password: password.into() };

@@ -1,4 +1,4 @@
-//! Tests of starts with damaged, foreign or read-only data folders.
+//! Tests of starts with damaged, foreign or read-only data directories.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -9,31 +9,32 @@ use bench::process::{Process, Spec};
 
 use super::super::harness::{Load, Record, STEP_TIMEOUT, TestCluster};
 
-/// The advice in the error for a damaged folder.
-const SOLUTION: &str = "remove this member from the cluster and add it anew with an empty folder";
+/// The advice in the error for a damaged directory.
+const SOLUTION: &str =
+    "remove this member from the cluster and add it anew with an empty directory";
 /// The smallest write of the log, in bytes.
 const SECTOR: usize = 512;
 /// The block size of many disks: several records.
 const BLOCK: usize = 8 * SECTOR;
 
-/// The advice in the error for the folder of another node.
-const OWN_FOLDER: &str = "give this node its own data folder";
+/// The advice in the error for the directory of another node.
+const OWN_DIR: &str = "give this node its own data directory";
 
-/// A single node that was killed after some writes. Returns its cluster, its data folder and
+/// A single node that was killed after some writes. Returns its cluster, its data directory and
 /// the writes.
 async fn killed_after(writes: usize) -> (TestCluster, PathBuf, Record) {
     let mut cluster = TestCluster::start(1, &[]).await;
-    let load = Load::start("folder", &cluster.endpoints(), 4);
+    let load = Load::start("directory", &cluster.endpoints(), 4);
     load.wait_for_writes(writes).await;
     cluster.kill().expect("the node can be killed");
     let record = load.stop().await;
-    let folder = cluster.folder().join("n1");
-    (cluster, folder, record)
+    let directory = cluster.directory().join("n1");
+    (cluster, directory, record)
 }
 
 /// Starts the node. It must exit with an error that contains these words.
 #[track_caller]
-fn assert_refuses(process: &mut Process, words: &[&str]) {
+fn assert_rejects(process: &mut Process, words: &[&str]) {
     process.start().expect("it starts");
     let status = process.wait(STEP_TIMEOUT).expect("it ends by itself");
     let log = process.log_end();
@@ -45,8 +46,8 @@ fn assert_refuses(process: &mut Process, words: &[&str]) {
 }
 
 /// The only file of the log, and the length of its written part.
-fn log_file(folder: &Path) -> (PathBuf, usize) {
-    let files = fs::read_dir(folder.join("log")).expect("there is a log");
+fn log_file(directory: &Path) -> (PathBuf, usize) {
+    let files = fs::read_dir(directory.join("log")).expect("there is a log");
     let files = files.map(|file| file.expect("it can be listed").path());
     let mut files: Vec<_> = files.filter(|path| path.metadata().unwrap().len() > 1 << 20).collect();
     let file = files.pop().expect("there is a segment");
@@ -62,22 +63,22 @@ fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_record_in_the_middle_of_the_log_is_refused() {
-    let (mut cluster, folder, _) = killed_after(500).await;
-    let (file, written) = log_file(&folder);
+async fn a_damaged_record_in_the_middle_of_the_log_is_rejected() {
+    let (mut cluster, directory, _) = killed_after(500).await;
+    let (file, written) = log_file(&directory);
     // The zeros between records are padding; damage there would not matter.
     let bytes = fs::read(&file).expect("it can be read");
     let middle = (written / 2..).find(|at| bytes[*at] != 0).expect("there is more");
     overwrite(&file, middle, &[!bytes[middle]]);
     let name = file.display().to_string();
-    assert_refuses(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
-    assert_refuses(cluster.process(0), &["is corrupt at byte"]);
+    assert_rejects(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
+    assert_rejects(cluster.process(0), &["is corrupt at byte"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_torn_last_record_of_the_log_is_cut_off() {
-    let (mut cluster, folder, record) = killed_after(500).await;
-    let (file, written) = log_file(&folder);
+    let (mut cluster, directory, record) = killed_after(500).await;
+    let (file, written) = log_file(&directory);
     overwrite(&file, written.next_multiple_of(SECTOR), &[0xa5; 100]);
     cluster.start_all().await;
     let log = cluster.process(0).log_end();
@@ -87,26 +88,26 @@ async fn a_torn_last_record_of_the_log_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_without_its_last_records_is_refused() {
-    let (mut cluster, folder, _) = killed_after(500).await;
-    let (file, written) = log_file(&folder);
+async fn a_log_without_its_last_records_is_rejected() {
+    let (mut cluster, directory, _) = killed_after(500).await;
+    let (file, written) = log_file(&directory);
     // The last record may not have been synced, but the ones before it were.
     overwrite(&file, written.next_multiple_of(SECTOR) - BLOCK, &[0; BLOCK]);
     let name = file.display().to_string();
-    assert_refuses(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
+    assert_rejects(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_state_is_refused() {
-    let (mut cluster, folder, _) = killed_after(500).await;
+async fn a_damaged_state_is_rejected() {
+    let (mut cluster, directory, _) = killed_after(500).await;
     // A normal stop writes the state to disk.
     cluster.start_all().await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("it stops");
     let mut tables = Vec::new();
-    for database in fs::read_dir(folder.join("state")).expect("there is a state") {
+    for database in fs::read_dir(directory.join("state")).expect("there is a state") {
         let path = database.expect("it can be listed").path();
         if path.is_dir() {
-            let files = fs::read_dir(path).expect("a database is a folder");
+            let files = fs::read_dir(path).expect("a database is a directory");
             tables.extend(files.map(|file| file.expect("it can be listed").path()));
         }
     }
@@ -116,28 +117,28 @@ async fn a_damaged_state_is_refused() {
         let middle = fs::metadata(table).expect("it is there").len() as usize / 2;
         overwrite(table, middle.saturating_sub(64), &[0xa5; 128]);
     }
-    let state = folder.join("state").display().to_string();
-    assert_refuses(cluster.process(0), &[&state, "is corrupt at byte", SOLUTION]);
+    let state = directory.join("state").display().to_string();
+    assert_rejects(cluster.process(0), &[&state, "is corrupt at byte", SOLUTION]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn folders_of_other_nodes_clusters_and_versions_are_refused() {
+async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.wait_leader().await;
     cluster.kill().expect("all nodes can be killed");
-    let state = |node: usize| cluster.folder().join(format!("n{node}/state"));
+    let state = |node: usize| cluster.directory().join(format!("n{node}/state"));
     let (own, other) = (state(1), state(2));
     let own_name = own.display().to_string();
-    let moved = cluster.folder().join("aside");
+    let moved = cluster.directory().join("aside");
 
-    // The folder of another node.
+    // The directory of another node.
     fs::rename(&own, &moved).expect("it can be moved");
     copy(&other, &own);
-    assert_refuses(cluster.process(0), &[&own_name, "it belongs to node", OWN_FOLDER]);
+    assert_rejects(cluster.process(0), &[&own_name, "it belongs to node", OWN_DIR]);
     fs::remove_dir_all(&own).expect("it can be removed");
     fs::rename(&moved, &own).expect("it can be moved");
 
-    // The folder of another cluster, and a folder with a newer format. In the file, byte 28 is part
+    // The directory of another cluster, and a directory with a newer format. In the file, byte 28 is part
     // of the cluster's id, and byte 8 is part of the format.
     let identity = own.join("identity");
     let whole = fs::read(&identity).expect("it has an identity");
@@ -148,42 +149,42 @@ async fn folders_of_other_nodes_clusters_and_versions_are_refused() {
         let checksum = crc32c(&changed[..body]).to_le_bytes();
         changed[body..].copy_from_slice(&checksum);
         fs::write(&identity, changed).expect("it can be written");
-        assert_refuses(cluster.process(0), &[&own_name, why]);
+        assert_rejects(cluster.process(0), &[&own_name, why]);
     }
     fs::write(&identity, &whole).expect("it can be written");
 
-    // A folder that another process uses.
+    // A directory that another process uses.
     cluster.start_all().await;
     let spec = cluster.process(1).spec().clone();
     let mut args = spec.args.clone();
-    let at = args.iter().position(|arg| arg == "--data-dir").expect("it has a folder");
-    args[at + 1] = cluster.folder().join("n1").into_os_string();
+    let at = args.iter().position(|arg| arg == "--data-dir").expect("it has a directory");
+    args[at + 1] = cluster.directory().join("n1").into_os_string();
     for arg in &mut args {
         let text = arg.to_str().expect("an argument is text");
         // Other ports, because the node with these arguments still runs.
         *arg = text.replace(":2389", ":3389").replace(":2390", ":3390").into();
     }
-    let log = cluster.folder().join("second.log");
+    let log = cluster.directory().join("second.log");
     let mut second = Process::new(Spec { name: "second".to_owned(), args, log, ..spec });
-    assert_refuses(&mut second, &["another process uses it; stop that one first"]);
+    assert_rejects(&mut second, &["another process uses it; stop that one first"]);
 }
 
-/// A node with a read-only folder must fail, and must not damage the folder.
+/// A node with a read-only directory must fail, and must not damage the directory.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_cannot_be_written_is_refused() {
-    let (mut cluster, folder, record) = killed_after(500).await;
+async fn a_directory_that_cannot_be_written_is_rejected() {
+    let (mut cluster, directory, record) = killed_after(500).await;
     let spec = cluster.process(0).spec().clone();
     let script = format!(
         "mount --bind '{0}' '{0}' && mount -o remount,bind,ro '{0}' && exec \"$@\"",
-        folder.display()
+        directory.display()
     );
     let mut args: Vec<_> = ["--mount", "sh", "-c", &script, "sh"].map(Into::into).to_vec();
     args.push(spec.program.clone().into_os_string());
     args.extend(spec.args.clone());
     let can_mount = Command::new("unshare").args(["--mount", "true"]).status();
     let can_mount = can_mount.expect("unshare is there, of util-linux").success();
-    assert!(can_mount, "this test mounts a read-only folder, and must run as root");
-    let log = cluster.folder().join("reading.log");
+    assert!(can_mount, "this test mounts a read-only directory, and must run as root");
+    let log = cluster.directory().join("reading.log");
     let mut read_only = Process::new(Spec {
         name: "reading".to_owned(),
         program: "unshare".into(),
@@ -191,8 +192,8 @@ async fn a_folder_that_cannot_be_written_is_refused() {
         log,
         ..spec
     });
-    let name = folder.display().to_string();
-    assert_refuses(&mut read_only, &[&name, "Read-only file system"]);
+    let name = directory.display().to_string();
+    assert_rejects(&mut read_only, &[&name, "Read-only file system"]);
     cluster.start_all().await;
     cluster.verify(&record).await;
 }

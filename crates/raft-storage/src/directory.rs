@@ -1,18 +1,18 @@
-//! The lock and the identity that the folder of each store has.
+//! The lock and the identity that the directory of each store has.
 //!
 //! The file `identity`, 40 bytes, all numbers little-endian:
 //!
 //! ```text
 //!    0  magic     8 bytes  "BALSADIR"
-//!    8  format    u32      the version of everything in the folder; 2
-//!   12  storage   u64      a random id, chosen when the folder was created
-//!   20  node      u64      the node that the folder belongs to
+//!    8  format    u32      the version of everything in the directory; 2
+//!   12  storage   u64      a random id, chosen when the directory was created
+//!   20  node      u64      the node that the directory belongs to
 //!   28  cluster   u64      the cluster of that node
 //!   36  checksum  u32      CRC-32C of all bytes before it; later formats must end with it too
 //! ```
 //!
-//! The file is written last when a folder is created: under a temporary name, synced, and renamed,
-//! after everything else is durable. So a folder with an identity is complete.
+//! The file is written last when a directory is created: under a temporary name, synced, and renamed,
+//! after everything else is durable. So a directory with an identity is complete.
 
 use std::io::ErrorKind;
 
@@ -28,29 +28,29 @@ const LOCK: &str = "lock";
 const MAGIC: &[u8; 8] = b"BALSADIR";
 const LENGTH: usize = 40;
 
-/// The identity of a store's folder.
+/// The identity of a store's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FolderId {
-    /// A random id, chosen when the folder was created. If a node restarts with another id, its
+pub struct DirectoryId {
+    /// A random id, chosen when the directory was created. If a node restarts with another id, its
     /// disk was replaced, and its vote and log are lost.
     pub storage_id: u64,
-    /// The node that the folder belongs to.
+    /// The node that the directory belongs to.
     pub node: NodeId,
     /// The cluster that the node belongs to.
     pub cluster: u64,
 }
 
-impl FolderId {
-    /// The version of the folder format. Other versions are refused.
+impl DirectoryId {
+    /// The version of the directory format. Other versions are rejected.
     pub const FORMAT: u32 = 2;
 
-    /// Reads the identity of a folder, without taking its lock. `None` if the folder is new.
+    /// Reads the identity of a directory, without taking its lock. `None` if the directory is new.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Refused`] for another format, [`StorageError::Corrupt`]
+    /// [`StorageError::Rejected`] for another format, [`StorageError::Corrupt`]
     /// if the identity is damaged.
-    pub fn read(files: &dyn Files) -> Result<Option<FolderId>, StorageError> {
+    pub fn read(files: &dyn Files) -> Result<Option<DirectoryId>, StorageError> {
         let name = files.describe(IDENTITY);
         let file = match files.open(IDENTITY) {
             Ok(file) => file,
@@ -64,7 +64,7 @@ impl FolderId {
         decode(&bytes, files.describe(""), name).map(Some)
     }
 
-    /// Refuses the folder unless it belongs to this node of this cluster.
+    /// Rejects the directory unless it belongs to this node of this cluster.
     pub(crate) fn check(
         &self,
         files: &dyn Files,
@@ -74,21 +74,21 @@ impl FolderId {
         let why = if self.cluster != cluster {
             format!(
                 "it belongs to cluster {:x}, not to {cluster:x}; \
-                 give this node its own data folder",
+                 give this node its own data directory",
                 self.cluster
             )
         } else if self.node != node {
             format!(
-                "it belongs to node {:x}, not to {node:x}; give this node its own data folder",
+                "it belongs to node {:x}, not to {node:x}; give this node its own data directory",
                 self.node
             )
         } else {
             return Ok(());
         };
-        Err(StorageError::Refused { folder: files.describe(""), why })
+        Err(StorageError::Rejected { directory: files.describe(""), why })
     }
 
-    /// Writes the identity, which completes the creation of the folder. It is durable on return.
+    /// Writes the identity, which completes the creation of the directory. It is durable on return.
     pub(crate) fn write(&self, files: &dyn Files) -> Result<(), StorageError> {
         replace_file(files, IDENTITY, IDENTITY_TEMPORARY, &encode(self))
     }
@@ -111,24 +111,24 @@ pub(crate) fn replace_file(
     file.write_at(0, bytes).map_err(failed)?;
     file.sync().map_err(failed)?;
     files.rename(temporary, name).map_err(failed)?;
-    files.sync_folder("").map_err(failed)
+    files.sync_dir("").map_err(failed)
 }
 
-/// Takes the lock of the folder.
+/// Takes the lock of the directory.
 pub(crate) fn lock(files: &dyn Files) -> Result<Box<dyn Lock>, StorageError> {
     files.lock(LOCK).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => StorageError::Refused {
-            folder: files.describe(""),
+        ErrorKind::WouldBlock => StorageError::Rejected {
+            directory: files.describe(""),
             why: "another process uses it; stop that one first".to_owned(),
         },
         _ => StorageError::io("lock", files.describe(LOCK), error),
     })
 }
 
-fn encode(id: &FolderId) -> Vec<u8> {
+fn encode(id: &DirectoryId) -> Vec<u8> {
     let mut out = Vec::with_capacity(LENGTH);
     out.put_slice(MAGIC);
-    out.put_u32_le(FolderId::FORMAT);
+    out.put_u32_le(DirectoryId::FORMAT);
     out.put_u64_le(id.storage_id);
     out.put_u64_le(id.node.0);
     out.put_u64_le(id.cluster);
@@ -136,7 +136,7 @@ fn encode(id: &FolderId) -> Vec<u8> {
     out
 }
 
-fn decode(bytes: &[u8], folder: String, file: String) -> Result<FolderId, StorageError> {
+fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, StorageError> {
     let corrupt = |what: &str| StorageError::Corrupt {
         file: file.clone(),
         offset: 0,
@@ -151,23 +151,23 @@ fn decode(bytes: &[u8], folder: String, file: String) -> Result<FolderId, Storag
         return Err(corrupt("its checksum does not match"));
     }
     let Some(mut rest) = body.strip_prefix(MAGIC).filter(|rest| rest.len() >= 4) else {
-        return Err(corrupt("it is no identity of a Balsa folder"));
+        return Err(corrupt("it is no identity of a Balsa directory"));
     };
     let format = rest.get_u32_le();
-    if format != FolderId::FORMAT {
-        return Err(StorageError::Refused {
-            folder,
+    if format != DirectoryId::FORMAT {
+        return Err(StorageError::Rejected {
+            directory,
             why: format!(
                 "its format is {format} and this version reads only {}; \
                  run the version that wrote it",
-                FolderId::FORMAT
+                DirectoryId::FORMAT
             ),
         });
     }
     if bytes.len() != LENGTH {
         return Err(corrupt("its length does not fit its format"));
     }
-    Ok(FolderId {
+    Ok(DirectoryId {
         storage_id: rest.get_u64_le(),
         node: NodeId(rest.get_u64_le()),
         cluster: rest.get_u64_le(),
@@ -179,17 +179,17 @@ mod tests {
     use super::*;
     use crate::files::SimFiles;
 
-    const ID: FolderId = FolderId { storage_id: 1, node: NodeId(2), cluster: 3 };
+    const ID: DirectoryId = DirectoryId { storage_id: 1, node: NodeId(2), cluster: 3 };
 
     #[test]
     fn an_identity_is_read_back_and_checked() {
         let files = SimFiles::new(1);
-        assert_eq!(FolderId::read(&files).unwrap(), None);
+        assert_eq!(DirectoryId::read(&files).unwrap(), None);
         ID.write(&files).unwrap();
-        assert_eq!(FolderId::read(&files).unwrap(), Some(ID));
+        assert_eq!(DirectoryId::read(&files).unwrap(), Some(ID));
         ID.check(&files, NodeId(2), 3).unwrap();
-        assert!(matches!(ID.check(&files, NodeId(4), 3), Err(StorageError::Refused { .. })));
-        assert!(matches!(ID.check(&files, NodeId(2), 4), Err(StorageError::Refused { .. })));
+        assert!(matches!(ID.check(&files, NodeId(4), 3), Err(StorageError::Rejected { .. })));
+        assert!(matches!(ID.check(&files, NodeId(2), 4), Err(StorageError::Rejected { .. })));
     }
 
     #[test]
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused_and_not_called_corrupt() {
+    fn another_format_is_rejected_and_not_called_corrupt() {
         // The identity of a later format may be longer.
         for (format, additional) in [(1, ""), (3, "another field")] {
             let mut bytes = encode(&ID);
@@ -215,7 +215,7 @@ mod tests {
             bytes.put_slice(additional.as_bytes());
             bytes.put_u32_le(crc32c::crc32c(&bytes));
             let error = decode(&bytes, "f".to_owned(), String::new()).unwrap_err();
-            assert!(matches!(error, StorageError::Refused { .. }), "{error}");
+            assert!(matches!(error, StorageError::Rejected { .. }), "{error}");
         }
     }
 }

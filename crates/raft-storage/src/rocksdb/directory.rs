@@ -1,4 +1,4 @@
-//! Folders within the folder of a store, and operations on their files.
+//! Directories within the directory of a store, and operations on their files.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -7,39 +7,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::StorageError;
 
-/// A folder that can be removed automatically when this value is dropped.
-pub(super) struct Folder {
+/// A directory that can be removed automatically when this value is dropped.
+pub(super) struct Directory {
     path: PathBuf,
     removed_on_drop: AtomicBool,
 }
 
-impl Folder {
-    /// A folder that is kept.
-    pub(super) fn new(path: PathBuf) -> Folder {
-        Folder { path, removed_on_drop: AtomicBool::new(false) }
+impl Directory {
+    /// A directory that is kept.
+    pub(super) fn new(path: PathBuf) -> Directory {
+        Directory { path, removed_on_drop: AtomicBool::new(false) }
     }
 
-    /// A folder that is removed when this value is dropped.
-    pub(super) fn temporary(path: PathBuf) -> Folder {
-        Folder { path, removed_on_drop: AtomicBool::new(true) }
+    /// A directory that is removed when this value is dropped.
+    pub(super) fn temporary(path: PathBuf) -> Directory {
+        Directory { path, removed_on_drop: AtomicBool::new(true) }
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Removes the folder when this value is dropped.
+    /// Removes the directory when this value is dropped.
     pub(super) fn remove_on_drop(&self) {
         self.removed_on_drop.store(true, Ordering::Release);
     }
 
-    /// Drops this value without removing the folder.
+    /// Drops this value without removing the directory.
     pub(super) fn keep(self) {
         self.removed_on_drop.store(false, Ordering::Release);
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
         if self.removed_on_drop.load(Ordering::Acquire) {
             // If this fails, the next start removes it.
@@ -48,11 +48,11 @@ impl Drop for Folder {
     }
 }
 
-/// The names in a folder, sorted.
-pub(super) fn list(folder: &Path) -> Result<Vec<String>, StorageError> {
+/// The names in a directory, sorted.
+pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
     let read = || -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(directory)? {
             let name = entry?.file_name().into_string();
             names.push(name.map_err(|name| {
                 io::Error::new(ErrorKind::InvalidData, format!("the name {name:?} is not UTF-8"))
@@ -61,10 +61,10 @@ pub(super) fn list(folder: &Path) -> Result<Vec<String>, StorageError> {
         names.sort();
         Ok(names)
     };
-    read().map_err(|error| failed("list", folder, error))
+    read().map_err(|error| failed("list", directory, error))
 }
 
-/// Moves a file into another folder. Copies it if that is on another file system.
+/// Moves a file into another directory. Copies it if that is on another file system.
 pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => copy(from, to),
@@ -80,10 +80,10 @@ pub(super) fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Makes the names in a folder durable.
-pub(super) fn sync(folder: &Path) -> Result<(), StorageError> {
-    let synced = fs::File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(|error| failed("sync", folder, error))
+/// Makes the names in a directory durable.
+pub(super) fn sync(directory: &Path) -> Result<(), StorageError> {
+    let synced = fs::File::open(directory).and_then(|directory| directory.sync_all());
+    synced.map_err(|error| failed("sync", directory, error))
 }
 
 /// An error of the operating system about a path.

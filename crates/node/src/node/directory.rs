@@ -1,14 +1,14 @@
-//! The data folder of a node.
+//! The data directory of a node.
 //!
 //! ```text
 //!   data_dir/
-//!     log/         the log and the ballot, in segments
+//!     log/         the log and the hard state, in segments
 //!     snapshots/   complete snapshots, own and received
 //!     state/       the store, on RocksDB
 //! ```
 //!
-//! The file `ballast` reserves disk space; see [`space`](super::space). The log's folder is created
-//! first and stores which node and cluster the data belongs to; see [`FolderId`].
+//! The file `ballast` reserves disk space; see [`space`](super::space). The log's directory is created
+//! first and stores which node and cluster the data belongs to; see [`DirectoryId`].
 //!
 //! Without RocksDB the state is in memory and there is no `state/`. A start then reads the newest
 //! snapshot and applies the log after it. It does the same if `state/` is empty or older than the
@@ -23,9 +23,9 @@ use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::files::{DiskSpace, OsFiles};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{FolderId, LogStore, SnapshotStore, StorageError};
+use raft_storage::{DirectoryId, LogStore, SnapshotStore, StorageError};
 
-use super::space::{DiskReserve, FolderDiskSpace};
+use super::space::{DirectoryDiskSpace, DiskReserve};
 
 /// The log preallocates at most the size of the file system divided by this number. That is about a
 /// third of the space that a node keeps free by default.
@@ -37,67 +37,67 @@ const STATE_BUFFER_DIVISOR: u64 = 256;
 /// The lower limit of both sizes, in bytes.
 const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
 
-/// The name of the folder in which etcd has its data, within its data folder.
+/// The name of the directory in which etcd has its data, within its data directory.
 const ETCD_DATA: &str = "member";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
-/// This file exists while the data folder is being cleared.
+/// This file exists while the data directory is being cleared.
 const CLEARING: &str = "clearing";
-/// This folder exists from the beginning of a [`Restore`] until it has succeeded.
+/// This directory exists from the beginning of a [`Restore`] until it has succeeded.
 const RESTORING: &str = "restoring";
 /// This file exists from the end of a [`Restore`] until the first start.
 const RESTORED: &str = "restored";
-/// The root of a file system has this folder.
+/// The root of a file system has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Returns which node and cluster a data folder belongs to; `None` if it is new. Nothing in it is
+/// Returns which node and cluster a data directory belongs to; `None` if it is new. Nothing in it is
 /// opened or created. If a crash interrupted [`clear`], this completes it.
-pub fn identify(data_dir: &Path) -> Result<Option<FolderId>, StorageError> {
+pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
     if is_there(&data_dir.join(RESTORING))? {
         let why = "a restore into it has not finished: run `balsa restore` again, or delete the \
-                   folder to begin with an empty store";
-        return Err(refused(data_dir, why));
+                   directory to begin with an empty store";
+        return Err(rejected(data_dir, why));
     }
     if is_there(&data_dir.join(CLEARING))? {
         clear(data_dir)?;
     }
     let log = data_dir.join(LOG);
-    if is_there(&log)? { FolderId::read(&files(&log)?) } else { Ok(None) }
+    if is_there(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
 }
 
-/// Whether the folder holds data of etcd.
+/// Whether the directory holds data of etcd.
 pub fn has_etcd_data(data_dir: &Path) -> Result<bool, StorageError> {
     is_there(&data_dir.join(ETCD_DATA))
 }
 
-/// A data folder that is being filled from a backup. No node starts with it until
+/// A data directory that is being filled from a backup. No node starts with it until
 /// [`Restore::finish`], since the node would begin with an empty store.
 pub struct Restore<'a> {
     data_dir: &'a Path,
-    /// The data folder itself, locked against other restores.
+    /// The data directory itself, locked against other restores.
     _lock: fs::File,
 }
 
 impl Restore<'_> {
-    /// Begins in a folder that has no files, or only those of a restore that did not finish.
+    /// Begins in a directory that has no files, or only those of a restore that did not finish.
     pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
         let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
         files(data_dir)?;
         let lock = fs::File::open(data_dir).map_err(failed)?;
-        lock.try_lock().map_err(|_| refused(data_dir, "another restore uses it"))?;
+        lock.try_lock().map_err(|_| rejected(data_dir, "another restore uses it"))?;
         let mark = data_dir.join(RESTORING);
         if is_there(&mark)? {
             empty(&mark).map_err(failed)?;
             clear(data_dir)?;
         } else if has_files(data_dir).map_err(failed)? {
-            return Err(refused(data_dir, "it is not empty; restore into a new folder"));
+            return Err(rejected(data_dir, "it is not empty; restore into a new directory"));
         }
         files(&mark)?;
         Ok(Restore { data_dir, _lock: lock })
     }
 
-    /// A folder for temporary files.
+    /// A directory for temporary files.
     pub fn temporary(&self) -> PathBuf {
         self.data_dir.join(RESTORING)
     }
@@ -121,21 +121,21 @@ impl Drop for Restore<'_> {
     }
 }
 
-/// Whether the folder was restored, and no node has run with it yet.
+/// Whether the directory was restored, and no node has run with it yet.
 pub fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
     is_there(&data_dir.join(RESTORED))
 }
 
-/// Records that a node runs with a restored folder.
+/// Records that a node runs with a restored directory.
 pub fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
     let mark = data_dir.join(RESTORED);
     let removed = fs::remove_file(&mark).and_then(|()| sync(data_dir));
     removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
 }
 
-/// Whether a folder has more than empty folders, which may be links or mount points.
-fn has_files(folder: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(folder)? {
+/// Whether a directory has more than empty directories, which may be links or mount points.
+fn has_files(directory: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if !path.ends_with(LOST_AND_FOUND) && (!path.is_dir() || has_files(&path)?) {
             return Ok(true);
@@ -144,8 +144,8 @@ fn has_files(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-fn refused(folder: &Path, why: &str) -> StorageError {
-    StorageError::Refused { folder: folder.display().to_string(), why: why.to_owned() }
+fn rejected(directory: &Path, why: &str) -> StorageError {
+    StorageError::Rejected { directory: directory.display().to_string(), why: why.to_owned() }
 }
 
 fn is_there(path: &Path) -> Result<bool, StorageError> {
@@ -153,14 +153,14 @@ fn is_there(path: &Path) -> Result<bool, StorageError> {
     path.try_exists().map_err(failed)
 }
 
-/// Measures the free space of a data folder, whose parts may be on different file systems.
-pub fn disk_space(data_dir: &Path, reserve: DiskReserve) -> FolderDiskSpace {
+/// Measures the free space of a data directory, whose parts may be on different file systems.
+pub fn disk_space(data_dir: &Path, reserve: DiskReserve) -> DirectoryDiskSpace {
     let below = [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name));
-    let folders = [vec![data_dir.to_owned()], below.into()].concat();
-    FolderDiskSpace { folders, state: data_dir.join(STATE), reserve }
+    let directories = [vec![data_dir.to_owned()], below.into()].concat();
+    DirectoryDiskSpace { directories, state: data_dir.join(STATE), reserve }
 }
 
-/// The node and cluster that a data folder belongs to.
+/// The node and cluster that a data directory belongs to.
 #[derive(Clone, Debug)]
 pub struct Owner {
     /// The node.
@@ -171,8 +171,8 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// Opens the log in a data folder, or creates it. Also returns the id of the folder. `seed` is a
-/// random number, from which a new folder gets its id.
+/// Opens the log in a data directory, or creates it. Also returns the id of the directory. `seed` is a
+/// random number, from which a new directory gets its id.
 pub fn open_log(
     data_dir: &Path,
     owner: &Owner,
@@ -187,8 +187,8 @@ pub fn open_log(
     Ok((Box::new(log), storage_id))
 }
 
-/// Deletes all data in a data folder. After a crash in between, the rest of the log would be
-/// refused as damaged. So a file marks the folder, and the next start completes the deletion.
+/// Deletes all data in a data directory. After a crash in between, the rest of the log would be
+/// rejected as damaged. So a file marks the directory, and the next start completes the deletion.
 pub fn clear(data_dir: &Path) -> Result<(), StorageError> {
     let mark = data_dir.join(CLEARING);
     let marked = fs::File::create(&mark).and_then(|_| sync(data_dir));
@@ -203,10 +203,10 @@ pub fn clear(data_dir: &Path) -> Result<(), StorageError> {
     unmarked.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
 }
 
-/// Deletes the contents of a folder. The folder itself stays, since it may be a link or the root of
+/// Deletes the contents of a directory. The directory itself stays, since it may be a link or the root of
 /// a file system. `lost+found`, which is in such a root, stays too.
-fn empty(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn empty(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_name() == LOST_AND_FOUND {
             continue;
@@ -216,29 +216,29 @@ fn empty(folder: &Path) -> io::Result<()> {
             false => fs::remove_file(entry.path())?,
         }
     }
-    sync(folder)
+    sync(directory)
 }
 
-/// Makes the file names in a folder durable.
-fn sync(folder: &Path) -> io::Result<()> {
-    fs::File::open(folder)?.sync_all()
+/// Makes the file names in a directory durable.
+fn sync(directory: &Path) -> io::Result<()> {
+    fs::File::open(directory)?.sync_all()
 }
 
-/// Opens the snapshots in a data folder. A received snapshot must leave half of the reserve free;
+/// Opens the snapshots in a data directory. A received snapshot must leave half of the reserve free;
 /// until it is installed, the node writes very little else.
 pub fn open_snapshots(
     data_dir: &Path,
     reserve: DiskReserve,
 ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-    let folder = data_dir.join(SNAPSHOTS);
-    let snapshots = FileSnapshots::open(Arc::new(files(&folder)?))?;
+    let directory = data_dir.join(SNAPSHOTS);
+    let snapshots = FileSnapshots::open(Arc::new(files(&directory)?))?;
     // If the size of the disk is unknown, its free space is unknown too.
     let reserve =
-        DiskSpace::at(&folder).map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
+        DiskSpace::at(&directory).map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
     Ok(Arc::new(snapshots.with_reserve(reserve)))
 }
 
-/// Opens the state in a data folder, or creates it.
+/// Opens the state in a data directory, or creates it.
 #[cfg(feature = "rocksdb")]
 pub fn open_state(
     data_dir: &Path,
@@ -248,29 +248,29 @@ pub fn open_state(
 ) -> Result<Arc<dyn raft_storage::StateStore>, StorageError> {
     use raft_storage::rocksdb::{RocksConfig, RocksState};
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
-    let folder = data_dir.join(STATE);
+    let directory = data_dir.join(STATE);
     let buffer = config.options.write_buffer_bytes as u64;
-    // The folder of the state may not exist yet.
+    // The directory of the state may not exist yet.
     config.options.write_buffer_bytes = scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
     // This space has the current version of each key. It gets Bloom filters, because each write of
     // a key and each read of a single key looks there.
     config.options.filtered_spaces = vec!["latest".to_owned()];
-    config.options.merges_wait_for_space = true;
-    Ok(Arc::new(RocksState::open(&folder, spaces, config)?))
+    config.options.compactions_wait_for_space = true;
+    Ok(Arc::new(RocksState::open(&directory, spaces, config)?))
 }
 
 /// Returns `bytes`, or the size of the file system divided by `divisor` if that is less.
-fn scaled(folder: &Path, bytes: u64, divisor: u64) -> u64 {
-    match DiskSpace::at(folder) {
+fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {
+    match DiskSpace::at(directory) {
         Ok(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
         // The next write reports the error.
         Err(_) => bytes,
     }
 }
 
-fn files(folder: &Path) -> Result<OsFiles, StorageError> {
-    OsFiles::new(folder)
-        .map_err(|error| StorageError::io("create", folder.display().to_string(), error))
+fn files(directory: &Path) -> Result<OsFiles, StorageError> {
+    OsFiles::new(directory)
+        .map_err(|error| StorageError::io("create", directory.display().to_string(), error))
 }
 
 #[cfg(test)]
@@ -286,27 +286,27 @@ mod tests {
     }
 
     #[test]
-    fn a_cleared_folder_is_new_and_keeps_links_and_mounts() {
+    fn a_cleared_directory_is_new_and_keeps_links_and_mounts() {
         let (home, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data_dir = home.path();
         symlink(disk.path(), data_dir.join(LOG)).expect("a link");
-        fs::create_dir(disk.path().join("lost+found")).expect("a folder");
-        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("a folder");
+        fs::create_dir(disk.path().join("lost+found")).expect("a directory");
+        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("a directory");
         begin_log(data_dir);
         clear(data_dir).expect("it is cleared");
         assert!(identify(data_dir).expect("it can be read").is_none());
-        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("a folder").count(), 0);
-        assert_eq!(fs::read_dir(disk.path()).expect("a folder").count(), 1, "lost+found stays");
+        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("a directory").count(), 0);
+        assert_eq!(fs::read_dir(disk.path()).expect("a directory").count(), 1, "lost+found stays");
         begin_log(data_dir);
         assert!(disk.path().join("identity").exists());
     }
 
     #[test]
     fn a_start_completes_an_interrupted_clearing() {
-        let home = tempfile::tempdir().expect("a folder");
+        let home = tempfile::tempdir().expect("a directory");
         begin_log(home.path());
         fs::write(home.path().join(CLEARING), "").expect("a file");
-        for file in fs::read_dir(home.path().join(LOG)).expect("a folder") {
+        for file in fs::read_dir(home.path().join(LOG)).expect("a directory") {
             let path = file.expect("it can be listed").path();
             if !path.ends_with("identity") {
                 fs::remove_file(path).expect("the file is deleted");

@@ -1,4 +1,4 @@
-//! The folders of the snapshot store, and snapshots with files that the state machine has linked.
+//! The directories of the snapshot store, and snapshots with files that the state machine has linked.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -34,7 +34,7 @@ fn open(files: &SimFiles) -> FileSnapshots {
     FileSnapshots::open(Arc::new(files.clone())).unwrap()
 }
 
-fn folders(files: &SimFiles) -> Vec<String> {
+fn directories(files: &SimFiles) -> Vec<String> {
     let mut names = files.list("").unwrap();
     names.retain(|name| name != "lock");
     names
@@ -46,13 +46,13 @@ fn only_the_newest_own_snapshot_is_kept() {
     let store = open(&files);
     for index in 1..=5 {
         make(&store, index);
-        assert_eq!(folders(&files).len(), 1);
+        assert_eq!(directories(&files).len(), 1);
     }
     drop(store.create().unwrap());
     let id = receive(&store, NodeId(2), 1);
-    assert_eq!(folders(&files).len(), 2, "a snapshot was received");
+    assert_eq!(directories(&files).len(), 2, "a snapshot was received");
     store.discard(NodeId(2), id).unwrap();
-    assert_eq!(folders(&files).len(), 1, "it is removed");
+    assert_eq!(directories(&files).len(), 1, "it is removed");
 }
 
 #[test]
@@ -66,13 +66,13 @@ fn only_a_damaged_newest_snapshot_is_an_error() {
     files.crash();
     drop((source, store));
     let files = files.restart(Outage::Kill);
-    let mut names = folders(&files);
+    let mut names = directories(&files);
     names.sort_unstable();
     let damage = |name: &String| files.damage(&format!("{name}/balsa-manifest"), 20, b"x").unwrap();
     damage(&names[0]);
     let store = open(&files);
     assert_eq!(store.newest(), Some(meta(2)));
-    assert_eq!(folders(&files), names[1..], "the damaged one is gone");
+    assert_eq!(directories(&files), names[1..], "the damaged one is gone");
     drop(store);
     damage(&names[1]);
     let Err(error) = FileSnapshots::open(Arc::new(files.clone())) else { panic!("it is damaged") };
@@ -86,9 +86,9 @@ fn a_replaced_snapshot_is_removed_after_its_last_reader() {
     make(&store, 1);
     let source = store.open_newest().unwrap();
     (2..=4).for_each(|index| make(&store, index));
-    assert_eq!(folders(&files).len(), 2, "the newest one and the one that is read");
+    assert_eq!(directories(&files).len(), 2, "the newest one and the one that is read");
     drop(source);
-    assert_eq!(folders(&files).len(), 1);
+    assert_eq!(directories(&files).len(), 1);
 }
 
 #[test]
@@ -103,9 +103,9 @@ fn a_start_removes_incomplete_and_received_snapshots() {
     drop(unfinished);
     drop(store);
     let files = files.restart(Outage::Kill);
-    assert_eq!(folders(&files).len(), 3);
+    assert_eq!(directories(&files).len(), 3);
     let store = open(&files);
-    assert_eq!(folders(&files).len(), 1);
+    assert_eq!(directories(&files).len(), 1);
     assert_eq!(store.newest(), Some(meta(1)));
 }
 
@@ -114,7 +114,7 @@ fn a_damaged_file_is_found_when_it_is_read() {
     let files = SimFiles::new(1);
     let store = open(&files);
     make(&store, 1);
-    let path = format!("{}/state", folders(&files)[0]);
+    let path = format!("{}/state", directories(&files)[0]);
     files.damage(&path, 3, b"x").unwrap();
     let error = store.open_newest().unwrap().next_chunk(100).unwrap_err();
     assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
@@ -125,7 +125,7 @@ fn a_damaged_file_is_found_when_it_is_read() {
 }
 
 #[test]
-fn files_put_into_the_folder_belong_to_the_snapshot() {
+fn files_put_into_the_directory_belong_to_the_snapshot() {
     let temp = tempfile::tempdir().unwrap();
     let elsewhere = temp.path().join("000012.sst");
     fs::write(&elsewhere, vec![7; 600_000]).unwrap();
@@ -135,14 +135,14 @@ fn files_put_into_the_folder_belong_to_the_snapshot() {
     let mut sink = store.create().unwrap();
     sink.begin_file("meta").unwrap();
     sink.write(b"m").unwrap();
-    let folder = sink.folder().expect("a real folder");
-    fs::hard_link(&elsewhere, folder.join("000012.sst")).unwrap();
+    let directory = sink.directory().expect("a real directory");
+    fs::hard_link(&elsewhere, directory.join("000012.sst")).unwrap();
     sink.finish(meta(3)).unwrap();
     fs::remove_file(&elsewhere).unwrap();
 
     let mut source = store.open_newest().unwrap();
-    let folder = source.folder().expect("a real folder");
-    assert_eq!(fs::read(folder.join("000012.sst")).unwrap(), vec![7; 600_000]);
+    let directory = source.directory().expect("a real directory");
+    assert_eq!(fs::read(directory.join("000012.sst")).unwrap(), vec![7; 600_000]);
     let mut lengths = std::collections::BTreeMap::new();
     while let Some(chunk) = source.next_chunk(100_000).unwrap() {
         *lengths.entry(chunk.file).or_insert(0) += chunk.bytes.len();
@@ -154,8 +154,8 @@ fn files_put_into_the_folder_belong_to_the_snapshot() {
 /// Makes a snapshot with a link to an existing file.
 fn make_of(store: &FileSnapshots, index: u64, table: &Path) {
     let sink = store.create().unwrap();
-    let folder = sink.folder().expect("a real folder");
-    fs::hard_link(table, folder.join("000012.sst")).unwrap();
+    let directory = sink.directory().expect("a real directory");
+    fs::hard_link(table, directory.join("000012.sst")).unwrap();
     sink.finish(meta(index)).unwrap();
 }
 
