@@ -9,7 +9,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 # The full build: every package with its default features; RocksDB is one of them.
-SELECTION := --workspace
+SELECTION := --workspace --features balsa-node/rocksdb
 # The small build: balsa and kvctl without RocksDB.
 SMALL := --package balsa-node --package balsa-cli --no-default-features --features balsa-node/server
 

@@ -15,7 +15,6 @@
 
 #[cfg(feature = "server")]
 pub mod api;
-pub mod driver;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]

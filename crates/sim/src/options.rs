@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use balsa::driver::DriverLimits;
 use raft_core::Limits;
+use raft_driver::DriverLimits;
 
 /// How long faults happen in `sim run` without `--short` or `--minutes`.
 pub const LONG_CHAOS: Duration = Duration::from_secs(300);

@@ -23,8 +23,8 @@ use super::corruption::CorruptionChecks;
 use super::member::InitialMember;
 use super::space::{DiskReserve, DiskSpaceSource};
 use super::{Node, directory, force_new_cluster, member};
-use crate::driver::{DriverLimits, OpenError};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
+use raft_driver::{DriverLimits, OpenError};
 
 /// Creates a transport from the identity of the node, the receiver of its events, and the runtime
 /// for its tasks.

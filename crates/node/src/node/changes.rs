@@ -31,8 +31,8 @@ use super::corruption;
 use super::error::Error;
 use super::handle::{NodeHandle, RETRY_BACKOFF};
 use super::observer::peers;
-use crate::driver::request::{NotDone, RequestError, Unknown};
 use crate::replica::CallError;
+use raft_driver::request::{NotDone, RequestError, Unknown};
 
 /// The pause between two checks whether a change is on the disk.
 const DISK_POLL: Duration = Duration::from_millis(2);

@@ -5,8 +5,8 @@ use kv_statemachine::{KvError, ReadError};
 use raft_net::ChangeRejection;
 
 use super::handle::lacks_leader;
-use crate::driver::request::{NotDone, RequestError, Unknown};
 use crate::replica::CallError;
+use raft_driver::request::{NotDone, RequestError, Unknown};
 
 /// Why a request failed. The messages are those of etcd where etcd has one, because clients match
 /// on them.

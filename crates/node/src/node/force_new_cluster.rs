@@ -1,5 +1,5 @@
 //! Makes a new cluster of one member after the majority is lost (`--force-new-cluster`). This
-//! module has the checks and log messages; the [driver](crate::driver) changes the membership.
+//! module has the checks and log messages; the [driver](raft_driver) changes the membership.
 //!
 //! Operators often leave the flag in a unit file or a manifest. At a later start it would remove
 //! the members that were added since then. So a file in the data directory records that a new cluster

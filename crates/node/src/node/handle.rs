@@ -13,8 +13,8 @@ use tokio::runtime::Handle;
 use super::change_rules::ChangePolicy;
 use super::client;
 use super::error::Error;
-use crate::driver::request::{NotDone, RequestError};
 use crate::replica::{CallError, ReplicaHandle};
+use raft_driver::request::{NotDone, RequestError};
 
 /// The longest pause before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);

@@ -32,10 +32,10 @@ use super::handle::{MemberRecords, NodeHandle};
 use super::member::InitialMember;
 use super::observer::{NodeObserver, peers, peers_of};
 use super::{backup, directory, force_new_cluster, join, member};
-use crate::driver::recovery::{Stores, install_newest_snapshot};
-use crate::driver::{DriverConfig, Found};
 use crate::replica::{Ending, Replica};
 use crate::runtime::NodeRuntime;
+use raft_driver::recovery::{Stores, install_newest_snapshot};
+use raft_driver::{DriverConfig, Found};
 
 /// How long a stop waits for another leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);

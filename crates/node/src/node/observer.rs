@@ -8,9 +8,9 @@ use raft_core::{Membership, NodeId};
 use raft_net::{MemberStatus, Peer, PeerAddress, Transport, member_label};
 
 use super::member;
-use crate::driver::Worker;
-use crate::driver::queues::Notice;
 use crate::replica::{Observer, Span, lock};
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
 
 /// Logs the notices of the replica, updates the transport's list of peers, and passes each notice
 /// to the observer of the user.

@@ -1,6 +1,6 @@
 //! A replica: the driver's workers on threads, with a transport and a clock.
 //!
-//! It runs the [driver](crate::driver) for any [`StateMachine`]. Each worker has a thread of its
+//! It runs the [driver](raft_driver) for any [`StateMachine`]. Each worker has a thread of its
 //! own, or shares one ([`Threads`]). The thread sleeps while the worker's inbox is empty. When it
 //! wakes, it handles everything in the inbox. The Raft worker never waits for a disk, so other
 //! threads run it too; see this module's `shared.rs`.
@@ -32,9 +32,9 @@ use raft_net::{Transport, TransportEvent};
 use raft_storage::StateMachine;
 use tokio::sync::{oneshot, watch};
 
-use crate::driver::recovery::Stores;
-use crate::driver::request::{Done, RequestBody, RequestError, TooManyRequests, Unknown};
-use crate::driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
+use raft_driver::recovery::Stores;
+use raft_driver::request::{Done, RequestBody, RequestError, TooManyRequests, Unknown};
+use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
 
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
 pub(crate) use shared::lock;

@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing::{Level, enabled, trace};
 
 use super::Span;
-use crate::driver::Worker;
-use crate::driver::queues::{Notice, Output};
+use raft_driver::Worker;
+use raft_driver::queues::{Notice, Output};
 
 /// The target of the trace events. Their level is `trace`.
 pub const TRACE_TARGET: &str = "balsa::turns";

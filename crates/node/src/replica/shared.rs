@@ -30,12 +30,12 @@ use tokio::sync::{oneshot, watch};
 use super::CallError;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
-use crate::driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
-use crate::driver::raft_worker::RaftWorker;
-use crate::driver::request::{
+use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
+use raft_driver::raft_worker::RaftWorker;
+use raft_driver::request::{
     Answer, CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError,
 };
-use crate::driver::{AnyWorker, DriverLimits, Fatal, Worker};
+use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 
 /// How often one thread runs the Raft worker in a row before it returns to its own work.
 const MAX_RAFT_RUNS: usize = 4;

@@ -30,8 +30,8 @@ use raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteS
 use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
-use crate::driver::queues::{ApplyItem, Output};
-use crate::driver::request::{CallId, Done, RequestError};
+use raft_driver::queues::{ApplyItem, Output};
+use raft_driver::request::{CallId, Done, RequestError};
 
 /// How many traced entries are remembered, and as many forwarded writes. Above that the oldest are
 /// forgotten, and their traces lack spans.

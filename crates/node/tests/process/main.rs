@@ -45,7 +45,7 @@ mod networks;
 mod overload;
 mod pages;
 mod partitions;
-#[path = "../driver/support/random.rs"]
+#[path = "../../../raft-driver/tests/it/support/random.rs"]
 mod random;
 mod requests;
 mod tls;

@@ -14,7 +14,7 @@ mod delay;
 #[path = "../process/harness/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "each test binary uses a part of it")]
 mod harness;
-#[path = "../driver/support/random.rs"]
+#[path = "../../../raft-driver/tests/it/support/random.rs"]
 mod random;
 mod reads;
 mod stops;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use balsa::driver::request::{NotDone, RequestError, Unknown};
 use balsa::replica::{CallError, Ending};
+use raft_driver::request::{NotDone, RequestError, Unknown};
 
 use crate::journal::command;
 use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, until, write, write_while_log_hangs};

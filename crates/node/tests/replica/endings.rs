@@ -1,10 +1,10 @@
 //! Tests of a worker that fails or panics. The replica must end with the reason, and answer all
 //! clients.
 
-use balsa::driver::Fatal;
-use balsa::driver::request::{NotDone, RequestError};
 use balsa::replica::{CallError, Ending, Replica, ReplicaHandle};
 use raft_core::Change;
+use raft_driver::Fatal;
+use raft_driver::request::{NotDone, RequestError};
 
 use crate::journal::Reply;
 use crate::support::faulty_log::WriteOutcome;

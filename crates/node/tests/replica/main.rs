@@ -3,7 +3,7 @@
 
 mod calls;
 mod endings;
-#[path = "../driver/support/journal.rs"]
+#[path = "../../../raft-driver/tests/it/support/journal.rs"]
 mod journal;
 mod raft_runs;
 mod stop;

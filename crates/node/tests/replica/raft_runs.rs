@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use balsa::driver::queues::Notice;
 use balsa::replica::{Ending, Observer, ReplicaHandle};
 use raft_core::{Incarnation, NodeId};
+use raft_driver::queues::Notice;
 use raft_net::{HandshakeError, TransportEvent};
 
 use crate::journal::{Reply, command};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use balsa::driver::request::RequestError;
 use balsa::replica::{CallError, Ending, ReplicaHandle};
+use raft_driver::request::RequestError;
 
 use crate::journal::Reply;
 use crate::support::{

@@ -1,7 +1,7 @@
 //! Tests that the workers can be distributed over threads in any way.
 
-use balsa::driver::Worker;
 use balsa::replica::{Ending, Threads};
+use raft_driver::Worker;
 
 use crate::support::{
     TIMEOUT, TestNode, in_time, thread_layouts, until, write, write_while_log_hangs,

@@ -21,7 +21,7 @@ const PENDING: &str = "pending";
 /// row.
 const PLANTED: [&str; 5] = [
     "crates/raft-core/src/planted.rs",
-    "crates/node/src/driver/planted.rs",
+    "crates/raft-driver/src/planted.rs",
     "crates/raft-storage/src/planted.rs",
     "crates/kv-statemachine/src/planted.rs",
     "crates/sim/src/mutation/mod.rs",

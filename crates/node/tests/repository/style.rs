@@ -13,7 +13,7 @@ struct Ban {
 
 const BANS: &[Ban] = &[
     Ban {
-        directories: &["crates/raft-core/src/", "crates/node/src/driver/"],
+        directories: &["crates/raft-core/src/", "crates/raft-driver/src/"],
         but: &[],
         words: &["async fn", "std::thread", "tokio", "tracing::", "println!"],
         why: "the protocol and the driver have no threads and no I/O",
@@ -21,7 +21,7 @@ const BANS: &[Ban] = &[
     Ban {
         directories: &[
             "crates/raft-core/src/",
-            "crates/node/src/driver/",
+            "crates/raft-driver/src/",
             "crates/kv-statemachine/src/",
             "crates/sim/src/",
         ],

@@ -13,9 +13,9 @@ pub mod search;
 
 use std::fmt;
 
-use balsa::driver::Bug as Driver;
 use kv_statemachine::Bug as Store;
 use raft_core::Bug as Core;
+use raft_driver::Bug as Driver;
 use raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
@@ -38,7 +38,7 @@ pub enum Bug {
     /// In the protocol.
     Core(raft_core::Bug),
     /// In the driver.
-    Driver(balsa::driver::Bug),
+    Driver(raft_driver::Bug),
     /// In the storage.
     Storage(raft_storage::Bug),
     /// In the key-value store.
@@ -79,7 +79,7 @@ impl Mutation {
     }
 
     /// The bug, if it is in the driver.
-    pub fn in_driver(&self) -> Option<balsa::driver::Bug> {
+    pub fn in_driver(&self) -> Option<raft_driver::Bug> {
         match self.bug {
             Bug::Driver(bug) => Some(bug),
             _ => None,

@@ -20,16 +20,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa::driver::queues::Notice;
-use balsa::driver::recovery::Stores;
-use balsa::driver::request::{Answer, CallId, RequestBody};
-use balsa::driver::{Driver, DriverConfig, OpenError};
 use kv_statemachine::auth::{Access, Caller, Need, needs};
 use kv_statemachine::background::leases::{LeaseAnswer, LeaseCall, LeaseKeeper, LeaseTiming};
 use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm, SpaceUsage};
 use kv_statemachine::watch::WatchConfig;
 use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec};
 use raft_core::{Change, Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
+use raft_driver::queues::Notice;
+use raft_driver::recovery::Stores;
+use raft_driver::request::{Answer, CallId, RequestBody};
+use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_net::Frame;
 use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
@@ -38,11 +38,11 @@ use crate::mutation::Mutation;
 use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
 use observed::{DurableIndex, ObservedLog, ObservedMachine};
 
-pub use balsa::driver::Worker;
-pub use balsa::driver::request::{Done, RequestError, Unknown};
 pub use clock::Clock;
 pub use disks::{CLUSTER, DiskFailure, Disks};
 pub use observed::{Observation, Observations};
+pub use raft_driver::Worker;
+pub use raft_driver::request::{Done, RequestError, Unknown};
 pub use watches::{WatchThread, Woken};
 
 /// A node raises its space alarm if less than this is free on its disk, in bytes. A fault that

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use balsa::driver::{DriverConfig, DriverLimits};
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::background::leases::LeaseTiming;
 use kv_statemachine::watch::WatchConfig;
 use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Time};
+use raft_driver::{DriverConfig, DriverLimits};
 
 use crate::network::Profile;
 use crate::node::Clock;

@@ -19,10 +19,10 @@ use raft_core::{NodeId, StepDownReason};
 
 use super::admission::OpenRequests;
 use super::otlp::Traces;
-use crate::driver::Worker;
-use crate::driver::queues::Notice;
 use crate::replica::{Observer, Span};
 use crate::{Alarm, Client, NodeStatus, Tls};
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
 
 pub use grpc::{Counted, Methods};
 

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
-use balsa::driver::Fatal;
 use balsa::replica::Ending;
 use balsa::{
     Client, ClientLimits, Encryption, Error, ListenAddress, Node, StartError, Tls, TlsError,
 };
 use raft_core::StopReason;
+use raft_driver::Fatal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::flags::{ClusterState, Settings, Sockets};

@@ -25,9 +25,9 @@ use super::handle::MemberRecords as _;
 use super::launch::{RunningNode, StateFound};
 use super::space::DiskSpaceSource as _;
 use super::{directory, launch};
-use crate::driver::request::{NotDone, RequestError, Unknown};
 use crate::replica::{CallError, Ending, ReplicaHandle};
 use crate::runtime::NodeRuntime;
+use raft_driver::request::{NotDone, RequestError, Unknown};
 
 use machine::{FORMAT, Machine, Reader};
 

@@ -6,12 +6,12 @@ pub mod faulty_machine;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use balsa::driver::DriverConfig;
-use balsa::driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
-use balsa::driver::recovery::Stores;
-use balsa::driver::request::{RequestError, Unknown};
 use balsa::replica::{CallError, Observer, Replica, ReplicaHandle, Threads, Unobserved};
 use raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta};
+use raft_driver::DriverConfig;
+use raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
+use raft_driver::recovery::Stores;
+use raft_driver::request::{RequestError, Unknown};
 use raft_storage::files::{Outage, SimFiles};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use balsa::api::{Collector, Jwt};
-use balsa::driver::request::MAX_COMMAND_BYTES;
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     FORMAT_VERSION, ListenAddress,
 };
+use raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::FlagError;
 use super::discovery::Discovery;

@@ -1,0 +1,600 @@
+//! The apply worker: applies committed entries and answers the clients that wait for them.
+//!
+//! It owns the state machine, and performs the tasks in its inbox in order. Consecutive entries in
+//! the inbox are applied as one batch. A client is always registered before its entry is applied,
+//! since the Raft worker sends both in this order. Clients are identified by the [`Ticket`], the
+//! node's number for a request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use raft_core::{Entry, Event, Incarnation, Index, NodeId, Position, SnapshotMeta, Term, Ticket};
+use raft_storage::{SnapshotStore, StateMachine, StorageError};
+
+use crate::error::Fatal;
+use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};
+use crate::request::{Done, NotDone, RequestError, Unknown, Waiter};
+
+/// Owns the state machine and the clients that wait for it.
+pub struct ApplyWorker<S: StateMachine> {
+    machine: S,
+    snapshots: Arc<dyn SnapshotStore>,
+    /// This node, and this run of its process.
+    own: (NodeId, Incarnation),
+    /// The last entry applied.
+    applied: Position,
+    waiters: Waiters,
+    /// The state machine may have background work to do.
+    has_upkeep: bool,
+    /// A buffer that all batches use.
+    replies: Vec<Option<S::Reply>>,
+    failed: bool,
+}
+
+impl<S: StateMachine> ApplyWorker<S> {
+    /// A worker for a state machine that was just opened.
+    pub fn new(
+        machine: S,
+        snapshots: Arc<dyn SnapshotStore>,
+        own: (NodeId, Incarnation),
+    ) -> ApplyWorker<S> {
+        ApplyWorker {
+            applied: machine.applied().position,
+            machine,
+            snapshots,
+            own,
+            waiters: Waiters::default(),
+            has_upkeep: true,
+            replies: Vec::new(),
+            failed: false,
+        }
+    }
+
+    /// Whether a run would do something.
+    pub fn has_work(&self, inbox: &ApplyInbox) -> bool {
+        !self.failed && !inbox.items.is_empty()
+    }
+
+    /// Whether [`ApplyWorker::idle`] would do something.
+    pub fn has_idle_work(&self, inbox: &ApplyInbox) -> bool {
+        self.has_upkeep && !self.failed && !self.has_work(inbox)
+    }
+
+    /// Lets the state machine do some background work. To be called when there was no input for a
+    /// moment, since new entries have to wait for it.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be written. The worker does nothing more then.
+    pub fn idle(&mut self) -> Result<(), Fatal> {
+        if self.failed {
+            return Ok(());
+        }
+        let result = self.machine.idle();
+        self.failed = result.is_err();
+        self.has_upkeep = result.map_err(Fatal::State)?;
+        Ok(())
+    }
+
+    /// The state machine, for reading.
+    pub fn machine(&self) -> &S {
+        &self.machine
+    }
+
+    /// Performs all tasks in the inbox.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be written, or an entry or snapshot was written by a later version. The
+    /// worker does nothing more then.
+    ///
+    /// # Panics
+    ///
+    /// If entries come out of order.
+    pub fn run(&mut self, inbox: &mut ApplyInbox, out: &mut Output<S::Reply>) -> Result<(), Fatal> {
+        if self.failed {
+            return Ok(());
+        }
+        let result = self.work(inbox, out);
+        self.failed = result.is_err();
+        result.map_err(|error| match error {
+            StorageError::Rejected { .. } => Fatal::Outdated(error),
+            _ => Fatal::State(error),
+        })
+    }
+
+    /// Makes the state durable. After an orderly stop, the next start then has no entries to
+    /// apply again.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be written.
+    pub fn flush(&mut self) -> Result<(), Fatal> {
+        if self.failed {
+            return Ok(());
+        }
+        let result = self.machine.flush();
+        self.failed = result.is_err();
+        result.map_err(Fatal::State)
+    }
+
+    /// Answers all clients that wait, because the node stops.
+    pub fn abandon(&mut self, inbox: &mut ApplyInbox, out: &mut Output<S::Reply>) {
+        for item in inbox.items.drain(..) {
+            match item {
+                ApplyItem::AwaitPosition { position, waiter } => {
+                    self.waiters.add(waiter, Awaited::Position(position));
+                }
+                ApplyItem::AwaitForwarded(waiter, term) => {
+                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                }
+                ApplyItem::AwaitRead { index, waiter } => {
+                    self.waiters.add(waiter, Awaited::Read(index));
+                }
+                ApplyItem::Entries(_)
+                | ApplyItem::ForwardRejected { .. }
+                | ApplyItem::Expired(_)
+                | ApplyItem::TakeSnapshot
+                | ApplyItem::SnapshotWritten(_)
+                | ApplyItem::InstallSnapshot(_)
+                | ApplyItem::Flush => {}
+            }
+        }
+        for (waiter, awaited) in self.waiters.take_all() {
+            let error = match awaited {
+                Awaited::Read(_) => RequestError::NotDone(NotDone::Stopping),
+                Awaited::Position(_) | Awaited::Forwarded(_) => {
+                    RequestError::Unknown(Unknown::Stopping)
+                }
+            };
+            answer(waiter, Err(error), out);
+        }
+    }
+
+    fn work(
+        &mut self,
+        inbox: &mut ApplyInbox,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), StorageError> {
+        let mut flush = false;
+        let mut batch = Vec::new();
+        while let Some(item) = inbox.items.pop_front() {
+            match item {
+                ApplyItem::Entries(entries) if batch.is_empty() => batch = entries,
+                ApplyItem::Entries(mut entries) => batch.append(&mut entries),
+                // The client's entry comes later, so the batch need not be applied first.
+                ApplyItem::AwaitPosition { position, waiter } => {
+                    self.waiters.add(waiter, Awaited::Position(position));
+                }
+                ApplyItem::AwaitForwarded(waiter, term) => {
+                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                }
+                ApplyItem::AwaitRead { index, waiter } => {
+                    self.waiters.add(waiter, Awaited::Read(index));
+                    self.serve_reads(out);
+                }
+                ApplyItem::ForwardRejected { ticket, reason } => {
+                    self.apply(&mut batch, out)?;
+                    if let Some(waiter) = self.waiters.take_forwarded(ticket) {
+                        answer(waiter, not_done(NotDone::Rejected(reason)), out);
+                    }
+                }
+                ApplyItem::Expired(ticket) => {
+                    self.apply(&mut batch, out)?;
+                    self.expire(ticket, out);
+                }
+                ApplyItem::TakeSnapshot => {
+                    self.apply(&mut batch, out)?;
+                    self.prepare_snapshot(out);
+                }
+                ApplyItem::SnapshotWritten(meta) => self.announce_snapshot(meta, out)?,
+                ApplyItem::InstallSnapshot(index) => {
+                    self.apply(&mut batch, out)?;
+                    self.install_snapshot(index, out)?;
+                }
+                ApplyItem::Flush => flush = true,
+            }
+        }
+        self.apply(&mut batch, out)?;
+        if flush {
+            self.flush_for_the_log(out)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the batch and answers the clients that wait for it.
+    fn apply(
+        &mut self,
+        batch: &mut Vec<Entry>,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), StorageError> {
+        let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return Ok(()) };
+        assert_eq!(first.index, self.applied.index.next(), "entries are applied in order");
+        let last = last.position();
+        self.replies.clear();
+        let (waiters, own) = (&self.waiters, self.own);
+        let is_awaited =
+            |entry: &Entry| waiters.is_awaited(entry.position(), forwarded_ticket(entry, own));
+        self.machine.apply(batch, &is_awaited, &mut self.replies)?;
+        assert_eq!(
+            self.replies.len(),
+            batch.len(),
+            "the state machine returns one item for each entry"
+        );
+        let mut replies = std::mem::take(&mut self.replies);
+        for (entry, reply) in batch.drain(..).zip(replies.drain(..)) {
+            self.answer_entry(&entry, reply, out);
+        }
+        self.replies = replies;
+        self.applied = last;
+        self.has_upkeep = true;
+        out.completions.push(Event::Applied(last.index));
+        self.serve_reads(out);
+        Ok(())
+    }
+
+    /// Answers the client that waits for this entry, and the clients whose entries it replaced.
+    fn answer_entry(&mut self, entry: &Entry, reply: Option<S::Reply>, out: &mut Output<S::Reply>) {
+        let at = entry.position();
+        let is_new_term = at.term > self.applied.term;
+        self.applied = at;
+        let waiter = match forwarded_ticket(entry, self.own) {
+            Some(ticket) => self.waiters.take_forwarded(ticket),
+            None => self.waiters.take_at(at),
+        };
+        if let Some(waiter) = waiter {
+            let done = match reply {
+                Some(reply) => Done::Written { position: at, reply },
+                None => Done::Changed(at),
+            };
+            answer(waiter, Ok(done), out);
+        }
+        self.fail_replaced(at, is_new_term, out);
+    }
+
+    /// Answers the clients whose entries were replaced by others, and will never be applied.
+    fn fail_replaced(&mut self, at: Position, is_new_term: bool, out: &mut Output<S::Reply>) {
+        let mut replaced = self.waiters.take_up_to(at.index);
+        if is_new_term {
+            replaced.extend(self.waiters.take_older_terms(at.term));
+            replaced.extend(self.waiters.take_forwarded_before(at.term));
+        }
+        for waiter in replaced {
+            answer(waiter, not_done(NotDone::Replaced), out);
+        }
+    }
+
+    fn expire(&mut self, ticket: Ticket, out: &mut Output<S::Reply>) {
+        if let Some((waiter, awaited)) = self.waiters.take(ticket) {
+            let result = match awaited {
+                Awaited::Read(_) => not_done(NotDone::TimedOut),
+                Awaited::Position(_) | Awaited::Forwarded(_) => unknown(Unknown::TimedOut),
+            };
+            answer(waiter, result, out);
+        }
+    }
+
+    fn serve_reads(&mut self, out: &mut Output<S::Reply>) {
+        let index = self.applied.index;
+        for waiter in self.waiters.take_readable(index) {
+            answer(waiter, Ok(Done::Readable(index)), out);
+        }
+    }
+
+    /// Captures the state between two batches. The snapshot worker writes it to the disk.
+    fn prepare_snapshot(&mut self, out: &mut Output<S::Reply>) {
+        match self.machine.prepare_snapshot() {
+            Ok(job) => out.snapshots.push(PreparedSnapshot(job)),
+            Err(error) => {
+                out.completions.push(Event::SnapshotFailed);
+                out.outgoing.notices.push(Notice::Failed { what: "prepare a snapshot", error });
+            }
+        }
+    }
+
+    /// Reports that a snapshot is complete. Before that, it makes the state durable up to the end
+    /// of the snapshot, so that the log may be purged up to there.
+    fn announce_snapshot(
+        &mut self,
+        meta: SnapshotMeta,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), StorageError> {
+        let snapshot = meta.position.index;
+        let mut durable = self.machine.durable()?;
+        if durable < snapshot {
+            self.machine.flush()?;
+            durable = self.machine.durable()?;
+        }
+        out.purge_bounds.push(PurgeBound { durable, snapshot });
+        out.outgoing.notices.push(Notice::SnapshotTaken(meta.clone()));
+        out.completions.push(Event::SnapshotTaken(meta));
+        Ok(())
+    }
+
+    /// Makes the state durable, since the log has grown much. So a start need not apply these
+    /// entries again.
+    fn flush_for_the_log(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
+        self.machine.flush()?;
+        let durable = self.machine.durable()?;
+        out.purge_bounds.push(PurgeBound { durable, ..PurgeBound::default() });
+        Ok(())
+    }
+
+    /// Replaces the state by the snapshot after which the log begins. If the node crashes before
+    /// this is complete, the next start finds that the state ends before the log begins, and
+    /// repeats this.
+    fn install_snapshot(
+        &mut self,
+        index: Index,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), StorageError> {
+        let mut source = self.snapshots.open_newest()?;
+        let meta = source.meta().clone();
+        assert_eq!(meta.position.index, index, "the newest snapshot is the one to install");
+        self.machine.install(source.as_mut())?;
+        assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
+        self.machine.finish_install()?;
+        self.has_upkeep = true;
+        self.answer_covered(meta.position, out);
+        let durable = self.machine.durable()?;
+        out.purge_bounds.push(PurgeBound { durable, snapshot: index });
+        out.completions.push(Event::Applied(index));
+        out.outgoing.notices.push(Notice::SnapshotInstalled(meta));
+        Ok(())
+    }
+
+    /// Answers the clients that wait for entries up to `covered`, where the installed snapshot
+    /// ends.
+    fn answer_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
+        let is_new_term = covered.term > self.applied.term;
+        // The snapshot may include any forwarded write.
+        let forwarded = self.waiters.take_all_forwarded();
+        for waiter in self.waiters.take_covered(covered).into_iter().chain(forwarded) {
+            answer(waiter, unknown(Unknown::SnapshotInstalled), out);
+        }
+        self.fail_replaced(covered, is_new_term, out);
+        self.applied = covered;
+        self.serve_reads(out);
+    }
+}
+
+/// The ticket of the client's write, if this node forwarded the write that became this entry.
+fn forwarded_ticket(entry: &Entry, own: (NodeId, Incarnation)) -> Option<Ticket> {
+    let request = entry.request.filter(|request| (request.node, request.incarnation) == own)?;
+    Some(Ticket(request.counter))
+}
+
+fn answer<R>(waiter: Waiter, result: Result<Done<R>, RequestError>, out: &mut Output<R>) {
+    out.answered.push(waiter.ticket);
+    out.outgoing.answers.push(waiter.answer(result));
+}
+
+fn not_done<R>(why: NotDone) -> Result<Done<R>, RequestError> {
+    Err(RequestError::NotDone(why))
+}
+
+fn unknown<R>(why: Unknown) -> Result<Done<R>, RequestError> {
+    Err(RequestError::Unknown(why))
+}
+
+/// The clients that wait at the apply worker, indexed by what they wait for.
+#[derive(Debug, Default)]
+struct Waiters {
+    all: BTreeMap<Ticket, (Waiter, Awaited)>,
+    by_position: BTreeMap<(Index, Term), Ticket>,
+    by_read: BTreeSet<(Index, Ticket)>,
+    forwarded: BTreeSet<Ticket>,
+}
+
+/// What a client waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Awaited {
+    /// The entry at this position.
+    Position(Position),
+    /// The entry with the client's ticket, whose index is unknown. It can only have this term.
+    Forwarded(Term),
+    /// Any state that includes this index.
+    Read(Index),
+}
+
+impl Waiters {
+    fn add(&mut self, waiter: Waiter, awaited: Awaited) {
+        let ticket = waiter.ticket;
+        match awaited {
+            Awaited::Position(at) => {
+                self.by_position.insert((at.index, at.term), ticket);
+            }
+            Awaited::Forwarded(_) => {
+                self.forwarded.insert(ticket);
+            }
+            Awaited::Read(index) => {
+                self.by_read.insert((index, ticket));
+            }
+        }
+        let before = self.all.insert(ticket, (waiter, awaited));
+        assert!(before.is_none(), "request {ticket} waits already");
+    }
+
+    /// Takes out the client with this ticket.
+    fn take(&mut self, ticket: Ticket) -> Option<(Waiter, Awaited)> {
+        let (waiter, awaited) = self.all.remove(&ticket)?;
+        match awaited {
+            Awaited::Position(at) => {
+                self.by_position.remove(&(at.index, at.term));
+            }
+            Awaited::Forwarded(_) => {
+                self.forwarded.remove(&ticket);
+            }
+            Awaited::Read(index) => {
+                self.by_read.remove(&(index, ticket));
+            }
+        }
+        Some((waiter, awaited))
+    }
+
+    /// Whether a client waits for the entry at this position. `forwarded` is the client's ticket,
+    /// if this node forwarded the write to the leader.
+    fn is_awaited(&self, at: Position, forwarded: Option<Ticket>) -> bool {
+        match forwarded {
+            Some(ticket) => self.forwarded.contains(&ticket),
+            None => self.by_position.contains_key(&(at.index, at.term)),
+        }
+    }
+
+    /// Takes out the client that waits for the entry with this index and term.
+    fn take_at(&mut self, position: Position) -> Option<Waiter> {
+        let ticket = *self.by_position.get(&(position.index, position.term))?;
+        self.take(ticket).map(|(waiter, _)| waiter)
+    }
+
+    /// Takes out the client whose forwarded write has this ticket.
+    fn take_forwarded(&mut self, ticket: Ticket) -> Option<Waiter> {
+        if !self.forwarded.contains(&ticket) {
+            return None;
+        }
+        self.take(ticket).map(|(waiter, _)| waiter)
+    }
+
+    /// Takes out all clients whose writes were forwarded.
+    fn take_all_forwarded(&mut self) -> Vec<Waiter> {
+        let tickets = std::mem::take(&mut self.forwarded);
+        self.take_each(tickets)
+    }
+
+    /// Takes out the clients whose writes were forwarded in an earlier term than this one.
+    fn take_forwarded_before(&mut self, term: Term) -> Vec<Waiter> {
+        let is_earlier =
+            |ticket: &Ticket| matches!(self.all[ticket].1, Awaited::Forwarded(at) if at < term);
+        let tickets: Vec<_> = self.forwarded.iter().copied().filter(is_earlier).collect();
+        self.take_each(tickets)
+    }
+
+    /// Takes out the reads that may be served when `applied` is applied.
+    fn take_readable(&mut self, applied: Index) -> Vec<Waiter> {
+        let mut tickets = Vec::new();
+        while let Some(&(index, ticket)) = self.by_read.first().filter(|read| read.0 <= applied) {
+            self.by_read.remove(&(index, ticket));
+            tickets.push(ticket);
+        }
+        self.take_each(tickets)
+    }
+
+    /// Takes out the clients that still wait for an entry up to this index.
+    fn take_up_to(&mut self, applied: Index) -> Vec<Waiter> {
+        let mut tickets = Vec::new();
+        while let Some(first) = self.by_position.first_entry()
+            && first.key().0 <= applied
+        {
+            tickets.push(first.remove());
+        }
+        self.take_each(tickets)
+    }
+
+    /// Takes out the clients that wait for an entry of an older term. Terms never decrease along
+    /// the log, so no such entry can follow one of this term.
+    fn take_older_terms(&mut self, term: Term) -> Vec<Waiter> {
+        let older = self.by_position.iter().filter(|((_, awaited), _)| *awaited < term);
+        let tickets: Vec<Ticket> = older.map(|(_, ticket)| *ticket).collect();
+        self.take_each(tickets)
+    }
+
+    /// Takes out the clients that wait for an entry that a snapshot up to `covered` may include.
+    fn take_covered(&mut self, covered: Position) -> Vec<Waiter> {
+        let may_hold =
+            |(index, term): &(Index, Term)| *index <= covered.index && *term <= covered.term;
+        let inside = self.by_position.iter().filter(|(at, _)| may_hold(at));
+        let tickets: Vec<Ticket> = inside.map(|(_, ticket)| *ticket).collect();
+        self.take_each(tickets)
+    }
+
+    /// Takes out all clients.
+    fn take_all(&mut self) -> Vec<(Waiter, Awaited)> {
+        let all = std::mem::take(self);
+        all.all.into_values().collect()
+    }
+
+    fn take_each(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Waiter> {
+        tickets.into_iter().filter_map(|ticket| self.take(ticket)).map(|taken| taken.0).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::CallId;
+
+    fn waiters(awaited: &[Awaited]) -> Waiters {
+        let mut waiters = Waiters::default();
+        for (ticket, awaited) in (1..).zip(awaited) {
+            waiters.add(Waiter { ticket: Ticket(ticket), call: CallId(ticket) }, *awaited);
+        }
+        waiters
+    }
+
+    /// The entry with this index and term. ([`Position::new`] takes the term first.)
+    fn at(index: u64, term: u64) -> Awaited {
+        Awaited::Position(Position::new(term, index))
+    }
+
+    fn tickets(taken: Vec<Waiter>) -> Vec<u64> {
+        taken.into_iter().map(|waiter| waiter.ticket.0).collect()
+    }
+
+    #[test]
+    fn an_entry_is_awaited_by_index_and_term() {
+        let mut waiters = waiters(&[at(5, 2), at(5, 4)]);
+        assert_eq!(waiters.take_at(Position::new(3, 5)), None);
+        let taken = waiters.take_at(Position::new(4, 5)).expect("that entry is awaited");
+        assert_eq!(taken.ticket, Ticket(2));
+        assert_eq!(waiters.take_at(Position::new(4, 5)), None);
+        assert!(waiters.take_at(Position::new(2, 5)).is_some());
+    }
+
+    #[test]
+    fn clients_up_to_an_applied_index_are_taken_out() {
+        let mut waiters = waiters(&[at(4, 2), at(5, 4), at(6, 4)]);
+        assert_eq!(tickets(waiters.take_up_to(Index(5))), [1, 2]);
+        assert_eq!(tickets(waiters.take_up_to(Index(5))), [] as [u64; 0]);
+        assert!(waiters.take_at(Position::new(4, 6)).is_some());
+    }
+
+    #[test]
+    fn clients_that_wait_for_older_terms_are_taken_out() {
+        let mut waiters = waiters(&[at(7, 2), at(9, 3), at(8, 4)]);
+        assert_eq!(tickets(waiters.take_older_terms(Term(4))), [1, 2]);
+        assert!(waiters.take_at(Position::new(4, 8)).is_some());
+    }
+
+    #[test]
+    fn a_snapshot_may_include_only_entries_up_to_its_index_and_term() {
+        let mut waiters = waiters(&[at(3, 2), at(4, 5), at(9, 2), at(9, 4)]);
+        let covered = Position::new(4, 6);
+        assert_eq!(tickets(waiters.take_covered(covered)), [1]);
+        assert_eq!(tickets(waiters.take_up_to(covered.index)), [2]);
+        assert_eq!(tickets(waiters.take_older_terms(covered.term)), [3]);
+        assert_eq!(waiters.take_all().len(), 1);
+    }
+
+    #[test]
+    fn reads_are_served_when_their_index_is_applied() {
+        let mut waiters = waiters(&[Awaited::Read(Index(5)), Awaited::Read(Index(3)), at(4, 1)]);
+        assert_eq!(tickets(waiters.take_readable(Index(2))), [] as [u64; 0]);
+        assert_eq!(tickets(waiters.take_readable(Index(4))), [2]);
+        assert_eq!(waiters.take(Ticket(1)).map(|taken| taken.1), Some(Awaited::Read(Index(5))));
+        assert_eq!(tickets(waiters.take_readable(Index(9))), [] as [u64; 0]);
+    }
+
+    #[test]
+    fn a_forwarded_write_is_found_by_its_ticket_only() {
+        let mut waiters =
+            waiters(&[Awaited::Forwarded(Term(1)), at(4, 1), Awaited::Forwarded(Term(1))]);
+        assert!(waiters.is_awaited(Position::new(8, 8), Some(Ticket(1))));
+        assert!(!waiters.is_awaited(Position::new(1, 4), Some(Ticket(2))), "not a forwarded one");
+        assert!(waiters.is_awaited(Position::new(1, 4), None));
+        assert!(!waiters.is_awaited(Position::new(2, 4), None), "an entry of another term");
+        assert_eq!(waiters.take_forwarded(Ticket(2)), None, "not a forwarded one");
+        assert!(waiters.take_forwarded(Ticket(1)).is_some());
+        assert_eq!(tickets(waiters.take_all_forwarded()), [3]);
+        assert_eq!(waiters.take_all().len(), 1);
+    }
+}

@@ -1,0 +1,544 @@
+//! The fetch worker: reads old entries, sends snapshots and receives them.
+//!
+//! These operations are slow, and must not delay the other workers. Old entries are read for peers
+//! that are behind and, after a start, for a state that is behind the log. A run performs one task
+//! from the inbox and then sends one chunk of each transfer. So a long transfer delays the other
+//! tasks little. Snapshots of this node's state are written by another worker, the [snapshot
+//! worker](crate::snapshot_worker).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{Delivery, Event, NodeId, SnapshotMeta, Term, Time, TransferId};
+use raft_net::{
+    Backoff, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress,
+};
+use raft_storage::{ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError};
+
+use crate::config::DriverLimits;
+use crate::error::Fatal;
+use crate::queues::{FetchInbox, FetchItem, Notice, Output};
+
+/// After each failed transfer to a peer, the pause before the next one is longer, up to this many
+/// times the first pause.
+const MAX_PAUSE_FACTOR: u32 = 64;
+
+/// Reads the log; owns the transfers of snapshots.
+pub struct FetchWorker {
+    reader: Arc<dyn LogReader>,
+    snapshots: Arc<dyn SnapshotStore>,
+    limits: DriverLimits,
+    sending: BTreeMap<NodeId, Sending>,
+    /// The peers to which the last transfer failed, and until when no new transfer to them begins.
+    /// If a peer's disk is full, it will still be full in a moment.
+    failed_peers: BTreeMap<NodeId, (Backoff, Time)>,
+    received: ReceivedSnapshots,
+    failed: bool,
+}
+
+impl FetchWorker {
+    /// A worker without transfers.
+    pub fn new(
+        reader: Arc<dyn LogReader>,
+        snapshots: Arc<dyn SnapshotStore>,
+        limits: DriverLimits,
+    ) -> FetchWorker {
+        let (sending, failed_peers) = (BTreeMap::new(), BTreeMap::new());
+        let received = ReceivedSnapshots::default();
+        FetchWorker { reader, snapshots, limits, sending, failed_peers, received, failed: false }
+    }
+
+    /// Whether a run would do something now.
+    pub fn has_work(&self, inbox: &FetchInbox, now: Time) -> bool {
+        let window = self.limits.snapshot_window;
+        let can_send = |sending: &Sending| sending.can_send(window);
+        !self.failed
+            && (!inbox.items.is_empty()
+                || self.next_wakeup() <= now
+                || self.sending.values().any(can_send))
+    }
+
+    /// When the next timer is due.
+    pub fn next_wakeup(&self) -> Time {
+        self.sending.values().map(Sending::wakes_at).min().unwrap_or(Time::NEVER)
+    }
+
+    /// Performs the next task, and sends a chunk of each transfer.
+    ///
+    /// # Errors
+    ///
+    /// If entries that the state lacks cannot be read. After any other failure of a disk there
+    /// is a [`Notice`], and the operation can be tried again.
+    pub fn run<R>(
+        &mut self,
+        now: Time,
+        inbox: &mut FetchInbox,
+        out: &mut Output<R>,
+    ) -> Result<(), Fatal> {
+        if self.failed {
+            return Ok(());
+        }
+        if let Some(item) = inbox.items.pop_front() {
+            self.act(now, item, out)?;
+        }
+        self.ask_due_receivers(now, out);
+        self.send_chunks(now, out);
+        Ok(())
+    }
+
+    fn act<R>(&mut self, now: Time, item: FetchItem, out: &mut Output<R>) -> Result<(), Fatal> {
+        match item {
+            FetchItem::Read { id, epoch, first, last, max_bytes, for_state } => {
+                let entries = match self.reader.read(first, last, max_bytes) {
+                    Ok(entries) => Some(entries),
+                    // Either the entries were purged since the request; then the leader sends a
+                    // snapshot. Or a snapshot was installed since then; then they are not needed.
+                    Err(StorageError::Missing { .. }) => None,
+                    Err(error) if for_state => {
+                        self.failed = true;
+                        return Err(Fatal::Unreadable(error));
+                    }
+                    Err(error) => {
+                        out.outgoing
+                            .notices
+                            .push(Notice::Failed { what: "read old entries", error });
+                        None
+                    }
+                };
+                // The core uses `epoch` to find out whether the entries were replaced since the
+                // request.
+                out.completions.push(Event::Fetched { id, epoch, entries });
+            }
+            FetchItem::SendSnapshot { to, term, id } => self.begin_sending(now, to, term, id, out),
+            FetchItem::Header(from, header) => {
+                self.received.on_header(from, header, self.snapshots.as_ref(), out);
+            }
+            FetchItem::Chunk(from, chunk) => {
+                self.received.on_chunk(from, chunk, self.snapshots.as_ref(), out);
+            }
+            FetchItem::Progress(from, progress) => self.on_progress(now, from, progress, out),
+            FetchItem::PeerLost(peer) => {
+                // The peer may have more disk space when it comes back.
+                self.failed_peers.remove(&peer);
+                if let Some(sending) = self.sending.get_mut(&peer) {
+                    sending.on_lost(now, &self.limits);
+                }
+            }
+            FetchItem::Discard { from, id } => self.discard(from, id, out),
+        }
+        Ok(())
+    }
+
+    fn begin_sending<R>(
+        &mut self,
+        now: Time,
+        to: NodeId,
+        term: Term,
+        id: TransferId,
+        out: &mut Output<R>,
+    ) {
+        if self.failed_peers.get(&to).is_some_and(|(_, until)| now < *until) {
+            out.completions.push(Event::SnapshotSent { to, id, delivery: Delivery::Failed });
+            return;
+        }
+        match self.snapshots.open_newest() {
+            // The newest snapshot is from a later leader: this node no longer leads.
+            Ok(source) if source.meta().position.term > term => {
+                out.completions.push(Event::SnapshotSent { to, id, delivery: Delivery::Failed });
+            }
+            Ok(source) => {
+                let stalls_at = now.after(self.limits.snapshot_stall);
+                let mut sending = Sending::new(to, term, id, source, stalls_at);
+                out.outgoing.frames.push(sending.ask());
+                self.sending.insert(to, sending);
+            }
+            Err(error) => {
+                out.outgoing.notices.push(Notice::Failed { what: "open a snapshot", error });
+                let delivery = Delivery::Unreadable;
+                out.completions.push(Event::SnapshotSent { to, id, delivery });
+            }
+        }
+    }
+
+    fn on_progress<R>(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        progress: SnapshotProgress,
+        out: &mut Output<R>,
+    ) {
+        let stall = self.limits.snapshot_stall;
+        let Some(sending) = self.sending.get_mut(&from).filter(|it| it.header.id == progress.id)
+        else {
+            return;
+        };
+        let state = sending.on_progress(progress, now, stall);
+        self.end_transfer_if_done(now, from, state, out);
+    }
+
+    fn ask_due_receivers<R>(&mut self, now: Time, out: &mut Output<R>) {
+        let due = self.sending.iter().filter(|(_, sending)| sending.wakes_at() <= now);
+        let due: Vec<NodeId> = due.map(|(to, _)| *to).collect();
+        due.into_iter().for_each(|to| self.ask_again(now, to, out));
+    }
+
+    fn ask_again<R>(&mut self, now: Time, to: NodeId, out: &mut Output<R>) {
+        let Some(sending) = self.sending.get_mut(&to) else { return };
+        let is_stalled = sending.stalls_at <= now;
+        let state =
+            if is_stalled { sending.on_stall(now, &self.limits) } else { TransferState::Running };
+        if state == TransferState::Running {
+            out.outgoing.frames.push(sending.ask());
+        }
+        self.end_transfer_if_done(now, to, state, out);
+    }
+
+    fn send_chunks<R>(&mut self, now: Time, out: &mut Output<R>) {
+        let (window, bytes) = (self.limits.snapshot_window, self.limits.snapshot_chunk_bytes);
+        let mut broken = Vec::new();
+        for (to, sending) in self.sending.iter_mut().filter(|(_, it)| it.can_send(window)) {
+            match sending.next_frame(bytes) {
+                Ok(frame) => out.outgoing.frames.extend(frame),
+                Err(error) => {
+                    out.outgoing.notices.push(Notice::Failed { what: "read a snapshot", error });
+                    broken.push(*to);
+                }
+            }
+        }
+        let unreadable = TransferState::Ended(Delivery::Unreadable);
+        broken.into_iter().for_each(|to| self.end_transfer_if_done(now, to, unreadable, out));
+    }
+
+    fn end_transfer_if_done<R>(
+        &mut self,
+        now: Time,
+        to: NodeId,
+        state: TransferState,
+        out: &mut Output<R>,
+    ) {
+        if let TransferState::Ended(delivery) = state
+            && let Some(sending) = self.sending.remove(&to)
+        {
+            if delivery == Delivery::Failed {
+                let first = self.limits.snapshot_retry;
+                let backoff = Backoff::new(first, first.saturating_mul(MAX_PAUSE_FACTOR));
+                let (backoff, until) = self.failed_peers.entry(to).or_insert((backoff, now));
+                *until = now.after(backoff.next_pause());
+            } else {
+                self.failed_peers.remove(&to);
+            }
+            out.completions.push(Event::SnapshotSent { to, id: sending.header.id, delivery });
+        }
+    }
+
+    fn discard<R>(&mut self, from: NodeId, id: TransferId, out: &mut Output<R>) {
+        self.received.forget(from, id);
+        if let Err(error) = self.snapshots.discard(from, id) {
+            out.outgoing.notices.push(Notice::Failed { what: "discard a snapshot", error });
+        }
+    }
+}
+
+/// The transfer of a snapshot to one peer.
+///
+/// Chunks are kept until the receiver acknowledges them. So after a broken connection the
+/// transfer continues from the receiver's progress, without reading the snapshot again:
+///
+/// ```text
+///   chunks   ══════════│ kept, not acknowledged │─ ─ ─ ─ ─ ─
+///                 acknowledged                next
+/// ```
+struct Sending {
+    to: NodeId,
+    header: SnapshotHeader,
+    source: Box<dyn SnapshotSource>,
+    kept: VecDeque<SnapshotChunk>,
+    /// How many of the kept chunks were sent since the receiver last reported its progress.
+    sent: usize,
+    /// The number of the next chunk to read.
+    next: u64,
+    /// The last chunk was read.
+    has_ended: bool,
+    /// The receiver's progress is unknown. The header, which asks for it, was sent or will be sent
+    /// at `ask_at`. Until the answer no chunk is sent.
+    is_asking: bool,
+    /// The connection broke since the receiver last reported its progress.
+    is_broken: bool,
+    /// When to ask again because the connection broke.
+    ask_at: Time,
+    /// When the receiver has been silent for too long.
+    stalls_at: Time,
+    /// How often in a row the receiver was silent for too long.
+    stalls: u32,
+}
+
+/// Whether a transfer continues or has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TransferState {
+    Running,
+    Ended(Delivery),
+}
+
+/// The transfer has failed.
+const FAILED: TransferState = TransferState::Ended(Delivery::Failed);
+
+impl Sending {
+    /// A transfer. Its header is to be sent next; see [`Sending::ask`].
+    fn new(
+        to: NodeId,
+        term: Term,
+        id: TransferId,
+        source: Box<dyn SnapshotSource>,
+        stalls_at: Time,
+    ) -> Sending {
+        let header =
+            SnapshotHeader { id, term, meta: source.meta().clone(), bytes: source.size_bytes() };
+        Sending {
+            to,
+            header,
+            source,
+            kept: VecDeque::new(),
+            sent: 0,
+            next: 0,
+            has_ended: false,
+            is_asking: true,
+            is_broken: false,
+            ask_at: Time::NEVER,
+            stalls_at,
+            stalls: 0,
+        }
+    }
+
+    /// When to ask the receiver for its progress if it reports nothing before.
+    fn wakes_at(&self) -> Time {
+        self.ask_at.min(self.stalls_at)
+    }
+
+    /// Asks the receiver for its progress: at the beginning, and when chunks may be lost.
+    fn ask(&mut self) -> (NodeId, Frame) {
+        self.is_asking = true;
+        self.ask_at = Time::NEVER;
+        (self.to, Frame::new(FrameBody::SnapshotHeader(self.header.clone())))
+    }
+
+    /// Handles a broken connection. Chunks may be lost, so the receiver is asked for its progress,
+    /// but only after a moment, since it may be unreachable now. A broken connection does not count
+    /// as a stall.
+    fn on_lost(&mut self, now: Time, limits: &DriverLimits) {
+        self.is_asking = true;
+        self.is_broken = true;
+        self.ask_at = self.ask_at.min(now.after(limits.snapshot_retry));
+    }
+
+    /// Handles a receiver that was silent for too long.
+    fn on_stall(&mut self, now: Time, limits: &DriverLimits) -> TransferState {
+        self.stalls += 1;
+        self.stalls_at = now.after(limits.snapshot_stall);
+        if self.stalls > limits.snapshot_stalls { FAILED } else { TransferState::Running }
+    }
+
+    /// Handles the receiver's report of its progress.
+    fn on_progress(
+        &mut self,
+        progress: SnapshotProgress,
+        now: Time,
+        stall: Duration,
+    ) -> TransferState {
+        match progress.progress {
+            Progress::Complete => return TransferState::Ended(Delivery::Complete),
+            Progress::Failed => return FAILED,
+            Progress::Receiving => {}
+        }
+        let acknowledged = self.next - self.kept.len() as u64;
+        if progress.chunks > self.next {
+            return FAILED;
+        }
+        if progress.chunks < acknowledged {
+            // This is an old report that came late, and is ignored. But if it answers a header, the
+            // receiver has lost chunks that it had acknowledged, and a new transfer is needed.
+            return if self.is_asking { FAILED } else { TransferState::Running };
+        }
+        let done = (progress.chunks - acknowledged) as usize;
+        self.kept.drain(..done);
+        // If a receiver was asked and has no new chunks, chunks were lost: they are sent again. If
+        // it has new chunks, it is only slow, and duplicates would delay it further.
+        let is_lost = self.is_broken || (self.is_asking && done == 0);
+        self.sent = if is_lost { 0 } else { self.sent.saturating_sub(done) };
+        if done > 0 || self.is_asking {
+            self.stalls_at = now.after(stall);
+        }
+        if done > 0 {
+            self.stalls = 0;
+        }
+        (self.is_asking, self.is_broken) = (false, false);
+        self.ask_at = Time::NEVER;
+        TransferState::Running
+    }
+
+    /// Whether a chunk may be sent now.
+    fn can_send(&self, window: usize) -> bool {
+        let has_more = self.sent < self.kept.len() || !self.has_ended;
+        !self.is_asking && has_more && self.sent < window.max(1)
+    }
+
+    /// The next chunk to send; `None` if there are no more.
+    fn next_frame(&mut self, chunk_bytes: usize) -> Result<Option<(NodeId, Frame)>, StorageError> {
+        if self.sent == self.kept.len() {
+            let Some(chunk) = self.source.next_chunk(chunk_bytes.max(1))? else {
+                self.has_ended = true;
+                return Ok(None);
+            };
+            self.has_ended = chunk.ends_snapshot;
+            self.kept.push_back(SnapshotChunk { id: self.header.id, number: self.next, chunk });
+            self.next += 1;
+        }
+        let chunk = self.kept[self.sent].clone();
+        self.sent += 1;
+        Ok(Some((self.to, Frame::new(FrameBody::SnapshotChunk(chunk)))))
+    }
+}
+
+/// The snapshot that is being received, and those for which the protocol ([`raft_core::Raft`]) has
+/// not decided yet whether to install them.
+#[derive(Default)]
+struct ReceivedSnapshots {
+    current: Option<Receiving>,
+    /// Complete snapshots, by sender, with their number of chunks. Each waits until the protocol
+    /// has decided to install or discard it. Until then no other snapshot is received from the same
+    /// sender, since that would delete the first one.
+    complete: BTreeMap<NodeId, (TransferId, u64)>,
+}
+
+struct Receiving {
+    from: NodeId,
+    id: TransferId,
+    term: Term,
+    meta: SnapshotMeta,
+    sink: Box<dyn ChunkSink>,
+    /// The number of the next chunk.
+    next: u64,
+}
+
+impl ReceivedSnapshots {
+    /// Handles the header of a snapshot: a peer begins to send it, or asks how many chunks have
+    /// arrived.
+    fn on_header<R>(
+        &mut self,
+        from: NodeId,
+        header: SnapshotHeader,
+        store: &dyn SnapshotStore,
+        out: &mut Output<R>,
+    ) {
+        let id = header.id;
+        match self.complete.get(&from) {
+            Some((complete, chunks)) if *complete == id => {
+                report(from, id, *chunks, Progress::Complete, out);
+                return;
+            }
+            Some(_) => {
+                report(from, id, 0, Progress::Failed, out);
+                return;
+            }
+            None => {}
+        }
+        if let Some(current) = &mut self.current {
+            if current.from == from && current.id == id {
+                current.term = current.term.max(header.term);
+                report(from, id, current.next, Progress::Receiving, out);
+                return;
+            }
+            // A snapshot from another sender replaces the current one only if that sender is a
+            // later leader.
+            if current.from != from && current.term >= header.term {
+                report(from, id, 0, Progress::Failed, out);
+                return;
+            }
+        }
+        self.drop_current(store, out);
+        let checked = store.check_space(header.bytes);
+        out.outgoing.notices.push(Notice::SnapshotOffered { fits: checked.is_ok() });
+        let received = checked.and_then(|()| store.receive(from, id, header.meta.clone()));
+        match received {
+            Ok(sink) => {
+                let SnapshotHeader { term, meta, .. } = header;
+                self.current = Some(Receiving { from, id, term, meta, sink, next: 0 });
+                report(from, id, 0, Progress::Receiving, out);
+            }
+            Err(error) => {
+                out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
+                report(from, id, 0, Progress::Failed, out);
+            }
+        }
+    }
+
+    /// Handles a chunk. Chunks are accepted in order only. After a loss the sender asks for the
+    /// progress and continues from there.
+    fn on_chunk<R>(
+        &mut self,
+        from: NodeId,
+        chunk: SnapshotChunk,
+        store: &dyn SnapshotStore,
+        out: &mut Output<R>,
+    ) {
+        let id = chunk.id;
+        let is_current = |current: &&mut Receiving| (current.from, current.id) == (from, id);
+        let Some(current) = self.current.as_mut().filter(is_current) else { return };
+        if chunk.number > current.next {
+            return;
+        }
+        if chunk.number < current.next {
+            report(from, id, current.next, Progress::Receiving, out);
+            return;
+        }
+        if let Err(error) = current.sink.write(&chunk.chunk) {
+            out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
+            self.drop_current(store, out);
+            report(from, id, 0, Progress::Failed, out);
+            return;
+        }
+        current.next += 1;
+        if chunk.chunk.ends_snapshot {
+            self.finish(out);
+        } else {
+            report(from, id, current.next, Progress::Receiving, out);
+        }
+    }
+
+    /// Removes a complete snapshot that is not needed, or that has become this node's newest one.
+    fn forget(&mut self, from: NodeId, id: TransferId) {
+        if self.complete.get(&from).is_some_and(|(complete, _)| *complete == id) {
+            self.complete.remove(&from);
+        }
+    }
+
+    fn finish<R>(&mut self, out: &mut Output<R>) {
+        let Some(Receiving { from, id, term, meta, sink, next }) = self.current.take() else {
+            return;
+        };
+        match sink.finish() {
+            Ok(()) => {
+                self.complete.insert(from, (id, next));
+                out.completions.push(Event::SnapshotReceived { from, term, id, meta });
+                report(from, id, next, Progress::Complete, out);
+            }
+            Err(error) => {
+                out.outgoing.notices.push(Notice::Failed { what: "complete a snapshot", error });
+                report(from, id, 0, Progress::Failed, out);
+            }
+        }
+    }
+
+    fn drop_current<R>(&mut self, store: &dyn SnapshotStore, out: &mut Output<R>) {
+        let Some(Receiving { from, id, sink, .. }) = self.current.take() else { return };
+        drop(sink);
+        if let Err(error) = store.discard(from, id) {
+            out.outgoing.notices.push(Notice::Failed { what: "drop a part of a snapshot", error });
+        }
+    }
+}
+
+fn report<R>(to: NodeId, id: TransferId, chunks: u64, progress: Progress, out: &mut Output<R>) {
+    let body = FrameBody::SnapshotProgress(SnapshotProgress { id, chunks, progress });
+    out.outgoing.frames.push((to, Frame::new(body)));
+}

@@ -1,0 +1,57 @@
+//! A new cluster of one member, for a cluster whose majority is lost permanently.
+//!
+//! The member appends one entry to its log, as if it had been elected in the next term: a
+//! membership in which it is the only voter and all others are removed.
+//!
+//! ```text
+//!   before   1 2 3 4 5 │ 6 7       known to be committed up to 5
+//!   after    1 2 3 4 5 │ 6 7 8     8: voters=n1 removed=n2,n3
+//! ```
+//!
+//! From then on the node elects itself, and commits all of its log.
+//!
+//! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
+//!   not, their clients got the error that the outcome is unknown.
+//! - **The ids of the cluster and of the member stay.** The ids of the other members are never
+//!   used again: a node that comes back with an old directory is rejected as removed.
+//! - **After a crash** the log has the entry or not. Without it, the node is still a member
+//!   of the old cluster, and the start can be repeated.
+
+use raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
+use raft_storage::{LogStore, LogWrite};
+
+use crate::error::OpenError;
+
+/// Makes `own` the only member, if it is not. `saved` is what was found in the log, and is
+/// brought up to date.
+pub(crate) fn force_new_cluster(
+    log: &mut dyn LogStore,
+    saved: &mut Saved,
+    own: NodeId,
+) -> Result<(), OpenError> {
+    let next = sole_member(saved.log.membership(), own).ok_or(OpenError::NotAMember(own))?;
+    if next == *saved.log.membership() {
+        return Ok(());
+    }
+    let hard_state = HardState { term: saved.hard_state.term.next(), vote: Some(own) };
+    let entry = Entry {
+        term: hard_state.term,
+        index: saved.log.last().index.next(),
+        kind: EntryKind::MEMBERSHIP,
+        format: Membership::FORMAT,
+        payload: next.encode(),
+        request: None,
+    };
+    saved.log.append(&entry).expect("it follows on the last entry, in a later term");
+    saved.hard_state = hard_state;
+    log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(vec![entry])])?;
+    Ok(())
+}
+
+/// The membership with `own` as the only member; `None` if it is no member now.
+fn sole_member(membership: &Membership, own: NodeId) -> Option<Membership> {
+    let member = membership.members.get(&own)?.clone();
+    let others = membership.members.keys().filter(|id| **id != own);
+    let removed = membership.removed.iter().chain(others).copied().collect();
+    Some(Membership { removed, ..Membership::new([(own, member)]) })
+}

@@ -1,0 +1,241 @@
+//! The log worker: performs the writes to the log, in order.
+//!
+//! A run performs all writes in the inbox as one group with one sync, and reports the sequence
+//! number of the last write as persisted. The installation of a snapshot ends the group
+//! (docs/rules.md, rule 9): the writes before it are synced, the snapshot becomes the newest one,
+//! and the log is reset to begin after it. That is quick, since the apply worker replaces the state
+//! later. If the node crashes in between, [`recovery`](crate::recovery) completes the installation.
+//!
+//! The worker also counts the bytes of entries that were written since the state was last made
+//! durable. Above a limit it asks the apply worker to make the state durable. The apply worker
+//! answers with a new purge bound: the index up to which entries may be deleted from the log.
+
+use std::sync::Arc;
+
+use raft_core::{
+    Entry, Event, HardState, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq,
+};
+use raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
+
+use crate::error::Fatal;
+use crate::planted::has_planted_bug;
+use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
+
+/// Owns the log store.
+pub struct LogWorker {
+    store: Box<dyn LogStore>,
+    snapshots: Arc<dyn SnapshotStore>,
+    /// A write failed; nothing is written any more.
+    has_failed: bool,
+    /// The last write that was performed.
+    last: WriteSeq,
+    purge_bound: PurgeBound,
+    /// Bytes of entries written since the state was last made durable.
+    unflushed_bytes: u64,
+    /// Above this many bytes, the state must be made durable.
+    unflushed_limit: u64,
+    /// The apply worker was asked to make the state durable and has not answered.
+    is_flush_requested: bool,
+    /// The log store has not recorded yet where the log ends; see [`LogStore::idle`]. Without this
+    /// record, damage to the end of the log would not be detected. True at a start, since the last
+    /// process may have ended without the record.
+    is_end_unrecorded: bool,
+    /// The last commit index that was passed to [`LogStore::note_committed`].
+    noted_commit: Index,
+    #[cfg(feature = "planted-bugs")]
+    planted: Option<super::Bug>,
+}
+
+impl LogWorker {
+    /// A worker for a store that was just opened. `purge_bound` says how far the log may be purged
+    /// at the start. `unflushed_limit` is
+    /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
+    pub fn new(
+        store: Box<dyn LogStore>,
+        snapshots: Arc<dyn SnapshotStore>,
+        purge_bound: PurgeBound,
+        unflushed_limit: u64,
+    ) -> LogWorker {
+        LogWorker {
+            store,
+            snapshots,
+            has_failed: false,
+            last: WriteSeq(0),
+            purge_bound,
+            unflushed_bytes: 0,
+            unflushed_limit,
+            is_flush_requested: false,
+            is_end_unrecorded: true,
+            noted_commit: Index::ZERO,
+            #[cfg(feature = "planted-bugs")]
+            planted: None,
+        }
+    }
+
+    /// The same worker, with a bug that tests must find.
+    #[cfg(feature = "planted-bugs")]
+    pub(crate) fn with_planted_bug(self, planted: Option<super::Bug>) -> LogWorker {
+        LogWorker { planted, ..self }
+    }
+
+    /// Whether a run would do something.
+    pub fn has_work(&self, inbox: &LogInbox) -> bool {
+        let has_input = !inbox.purge_bounds.is_empty() || !inbox.writes.is_empty();
+        has_input && !self.has_failed
+    }
+
+    /// Whether [`LogWorker::idle`] would do something.
+    pub fn has_idle_work(&self, inbox: &LogInbox) -> bool {
+        let is_needed = self.is_end_unrecorded || inbox.committed > self.noted_commit;
+        is_needed && !self.has_failed && !self.has_work(inbox)
+    }
+
+    /// Performs the writes in the inbox as one group. Writes after an installation wait for the
+    /// next run.
+    ///
+    /// # Errors
+    ///
+    /// If a write fails. The worker does nothing more then.
+    ///
+    /// # Panics
+    ///
+    /// If writes come out of order, or a purge would lose entries.
+    pub fn run<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), Fatal> {
+        if self.has_failed {
+            return Ok(());
+        }
+        while let Some(bound) = inbox.purge_bounds.pop_front() {
+            self.purge_bound.raise(bound);
+            self.unflushed_bytes = 0;
+            self.is_flush_requested = false;
+        }
+        self.write_waiting(inbox, out)
+    }
+
+    /// Lets the log store record the end of the log and the commit index. To be called when there
+    /// was no write for a moment, since a call after each write would be slow.
+    ///
+    /// # Errors
+    ///
+    /// As those of [`LogWorker::run`].
+    pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
+        if self.has_failed {
+            return Ok(());
+        }
+        self.note_committed(inbox)?;
+        self.is_end_unrecorded = false;
+        self.store.idle().map_err(|error| self.fail(error))
+    }
+
+    /// The size of the log on the disk, in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        self.store.size_bytes()
+    }
+
+    fn write_waiting<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), Fatal> {
+        let before = self.last;
+        let mut group = Vec::new();
+        let mut install = None;
+        while let Some(Write { seq, op }) = inbox.writes.pop_front() {
+            assert_eq!(seq.0, self.last.0 + 1, "writes come in order, none is left out");
+            match op {
+                WriteOp::Install { from, id, meta } => {
+                    install = Some((seq, from, id, meta));
+                    break;
+                }
+                WriteOp::HardState(hard_state) if has_planted_bug!(self, KeepsVoteInMemory) => {
+                    group.push(LogWrite::HardState(HardState { vote: None, ..hard_state }));
+                }
+                WriteOp::HardState(hard_state) => group.push(LogWrite::HardState(hard_state)),
+                WriteOp::Append(entries) => {
+                    self.unflushed_bytes += entries.iter().map(Entry::size).sum::<u64>();
+                    group.push(LogWrite::Append(entries));
+                }
+                WriteOp::Purge(meta) => {
+                    self.assert_purgeable(&meta);
+                    group.push(LogWrite::Purge(meta));
+                }
+            }
+            self.last = seq;
+        }
+        if self.last > before {
+            self.note_committed(inbox)?;
+            self.write(&group)?;
+            out.completions.push(Event::Persisted(self.last));
+        }
+        if self.unflushed_bytes > self.unflushed_limit && !self.is_flush_requested {
+            self.is_flush_requested = true;
+            out.apply.push(ApplyItem::Flush);
+        }
+        if let Some((seq, from, id, meta)) = install {
+            self.install(from, id, meta)?;
+            self.last = seq;
+            out.completions.push(Event::Persisted(seq));
+            // The received snapshot is this node's newest one now, so the fetch worker can forget
+            // it.
+            out.fetch.push(FetchItem::Discard { from, id });
+        }
+        Ok(())
+    }
+
+    /// Resets the log to begin after a received snapshot. Before that, the snapshot becomes the
+    /// newest one. So there is always a snapshot up to where the log begins.
+    fn install(&mut self, from: NodeId, id: TransferId, meta: SnapshotMeta) -> Result<(), Fatal> {
+        let reset = [LogWrite::Reset(meta)];
+        if has_planted_bug!(self, ResetsLogFirst) {
+            self.write(&reset)?;
+        }
+        if let Err(error) = self.snapshots.promote(from, id) {
+            self.has_failed = true;
+            return Err(Fatal::Snapshots(error));
+        }
+        if has_planted_bug!(self, ResetsLogFirst) { Ok(()) } else { self.write(&reset) }
+    }
+
+    /// Passes the commit index to the log store. So the next start knows it before there is a
+    /// leader.
+    fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
+        if inbox.committed <= self.noted_commit {
+            return Ok(());
+        }
+        self.noted_commit = inbox.committed;
+        self.store.note_committed(self.noted_commit).map_err(|error| self.fail(error))
+    }
+
+    fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+        self.is_end_unrecorded = true;
+        if has_planted_bug!(self, LogBeforeHardState) {
+            return self.write_hard_states_last(group);
+        }
+        self.store.write(group).map_err(|error| self.fail(error))
+    }
+
+    /// Writes the hard states (term and vote) after the other writes. Used by a planted bug only.
+    fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+        let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
+        let (hard_states, others): (Vec<_>, Vec<_>) =
+            group.iter().cloned().partition(is_hard_state);
+        for part in [others, hard_states].iter().filter(|part| !part.is_empty()) {
+            self.store.write(part).map_err(|error| self.fail(error))?;
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, error: StorageError) -> Fatal {
+        self.has_failed = true;
+        Fatal::Log(error)
+    }
+
+    /// Asserts that the purged entries are durable in the state and covered by a complete snapshot.
+    /// Otherwise the log could not bring the state up to date after a crash.
+    fn assert_purgeable(&self, meta: &SnapshotMeta) {
+        let (index, bound) = (meta.position.index, self.purge_bound);
+        assert!(
+            index <= bound.index(),
+            "a purge through {index} would lose entries: the state is durable up to {}, the newest \
+             snapshot covers {}",
+            bound.durable,
+            bound.snapshot
+        );
+    }
+}

@@ -1,0 +1,497 @@
+//! The workers' inboxes and outputs, and how an output is moved to the inboxes.
+//!
+//! ```text
+//!   worker ── run ─▶ Output ── route ─▶ Inboxes of the other workers
+//!                      └─ outgoing: frames, answers, notices
+//! ```
+//!
+//! A frame is a message to another node. A [`Ticket`] is this node's number for a client's request.
+//!
+//! The [`Driver`](crate::Driver) has one set of inboxes. On a node with threads, the threads share
+//! one set, and each thread also has a set of its own. Before a thread runs its workers, it moves
+//! their input from the shared set to its own ([`Inboxes::take_input`]).
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
+
+use raft_core::{
+    Entry, Event, Ignored, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
+    SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
+};
+use raft_net::{
+    Frame, HandshakeError, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransportEvent,
+};
+use raft_storage::{SnapshotJob, StorageError};
+
+use crate::Worker;
+use crate::request::{Answer, Request, Waiter};
+
+/// The input of the Raft worker. It handles the fields in this order.
+#[derive(Debug, Default)]
+pub struct RaftInbox {
+    /// Requests that the apply worker has answered.
+    pub answered: Vec<Ticket>,
+    /// What the other workers have completed.
+    pub completions: VecDeque<Event>,
+    /// Events of the transport.
+    pub peers: VecDeque<TransportEvent>,
+    /// Requests of clients.
+    pub requests: VecDeque<Request>,
+}
+
+impl RaftInbox {
+    /// The input at a start: one wake-up, since the protocol may have effects immediately. For
+    /// example, it lets the state machine apply entries that are known to be committed.
+    pub fn at_start() -> RaftInbox {
+        RaftInbox { completions: [Event::Wakeup].into(), ..RaftInbox::default() }
+    }
+
+    /// Whether there is no input.
+    pub fn is_empty(&self) -> bool {
+        self.answered.is_empty()
+            && self.completions.is_empty()
+            && self.peers.is_empty()
+            && self.requests.is_empty()
+    }
+}
+
+/// The input of the log worker.
+#[derive(Debug, Default)]
+pub struct LogInbox {
+    /// How far the log may be purged. There is a new bound after each flush of the state.
+    pub purge_bounds: VecDeque<PurgeBound>,
+    /// Writes, in order.
+    pub writes: VecDeque<Write>,
+    /// Entries up to this index are committed, and durable on this node. The log store records it
+    /// with the next write or in a pause.
+    pub committed: Index,
+}
+
+/// How far the log may be purged: up to the lower one of the two indexes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PurgeBound {
+    /// The last entry that is durable in the state.
+    pub durable: Index,
+    /// The last entry that the newest complete snapshot covers.
+    pub snapshot: Index,
+}
+
+impl PurgeBound {
+    /// The last index that may be purged.
+    pub fn index(self) -> Index {
+        self.durable.min(self.snapshot)
+    }
+
+    /// Raises the bound to a later one. Bounds never decrease.
+    pub fn raise(&mut self, later: PurgeBound) {
+        self.durable = self.durable.max(later.durable);
+        self.snapshot = self.snapshot.max(later.snapshot);
+    }
+}
+
+/// The input of the apply worker.
+#[derive(Debug, Default)]
+pub struct ApplyInbox {
+    /// Its tasks, in order.
+    pub items: VecDeque<ApplyItem>,
+}
+
+/// A task of the apply worker.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ApplyItem {
+    /// Apply these committed entries.
+    Entries(Vec<Entry>),
+    /// Answer this client when the entry at this position is applied.
+    AwaitPosition {
+        /// The entry.
+        position: Position,
+        /// The client.
+        waiter: Waiter,
+    },
+    /// Answer this client when the entry with its ticket is applied, or one of a later term than
+    /// this one, in which the write was forwarded.
+    AwaitForwarded(Waiter, Term),
+    /// Answer this client when the index is applied.
+    AwaitRead {
+        /// The index.
+        index: Index,
+        /// The client.
+        waiter: Waiter,
+    },
+    /// The leader rejected a forwarded write.
+    ForwardRejected {
+        /// The write.
+        ticket: Ticket,
+        /// Why.
+        reason: Rejection,
+    },
+    /// A client's deadline has passed.
+    Expired(Ticket),
+    /// Prepare a snapshot.
+    TakeSnapshot,
+    /// A snapshot of this node's state is complete.
+    SnapshotWritten(SnapshotMeta),
+    /// Replace the state by the newest snapshot, which ends at this index.
+    InstallSnapshot(Index),
+    /// Make the state durable, since the log has grown by
+    /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
+    Flush,
+}
+
+/// The input of the fetch worker.
+#[derive(Debug, Default)]
+pub struct FetchInbox {
+    /// Its tasks, in order.
+    pub items: VecDeque<FetchItem>,
+}
+
+/// A task of the fetch worker.
+pub enum FetchItem {
+    /// Read entries; see [`raft_core::Effect::Fetch`].
+    Read {
+        /// The number of this read, for the answer.
+        id: u64,
+        /// The log's epoch, for the answer. It rises when entries are replaced.
+        epoch: u64,
+        /// The first index.
+        first: Index,
+        /// The last index.
+        last: Index,
+        /// The most bytes to read. The first entry is read even if it is larger.
+        max_bytes: u64,
+        /// Whether this node's state machine needs them. It cannot continue without them.
+        for_state: bool,
+    },
+    /// Send the newest snapshot.
+    SendSnapshot {
+        /// The receiver.
+        to: NodeId,
+        /// This node's term.
+        term: Term,
+        /// The id of the transfer.
+        id: TransferId,
+    },
+    /// A peer begins or resumes a snapshot.
+    Header(NodeId, SnapshotHeader),
+    /// A peer sent a chunk of a snapshot.
+    Chunk(NodeId, SnapshotChunk),
+    /// A peer reports how much of a snapshot it has.
+    Progress(NodeId, SnapshotProgress),
+    /// The connection to a peer broke. Sent chunks may be lost.
+    PeerLost(NodeId),
+    /// A received snapshot is not needed, or has become this node's newest snapshot.
+    Discard {
+        /// The sender.
+        from: NodeId,
+        /// The transfer.
+        id: TransferId,
+    },
+}
+
+impl fmt::Debug for FetchItem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FetchItem::Read { id, first, last, .. } => write!(f, "Read {id} {first}..={last}"),
+            FetchItem::SendSnapshot { to, id, .. } => write!(f, "SendSnapshot to={to} id={id}"),
+            FetchItem::Header(from, header) => write!(f, "Header from={from} id={}", header.id),
+            FetchItem::Chunk(from, chunk) => {
+                write!(f, "Chunk from={from} id={} #{}", chunk.id, chunk.number)
+            }
+            FetchItem::Progress(from, progress) => {
+                write!(f, "Progress from={from} id={} chunks={}", progress.id, progress.chunks)
+            }
+            FetchItem::PeerLost(peer) => write!(f, "PeerLost {peer}"),
+            FetchItem::Discard { from, id } => write!(f, "Discard from={from} id={id}"),
+        }
+    }
+}
+
+/// The input of the snapshot worker.
+#[derive(Debug, Default)]
+pub struct SnapshotInbox {
+    /// The snapshots to write, in order.
+    pub prepared: VecDeque<PreparedSnapshot>,
+}
+
+/// A snapshot of this node's state that is to be written.
+pub struct PreparedSnapshot(pub Box<dyn SnapshotJob>);
+
+impl fmt::Debug for PreparedSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PreparedSnapshot")
+    }
+}
+
+/// The inboxes of all workers.
+#[derive(Debug, Default)]
+pub struct Inboxes {
+    /// Of the Raft worker.
+    pub raft: RaftInbox,
+    /// Of the log worker.
+    pub log: LogInbox,
+    /// Of the apply worker.
+    pub apply: ApplyInbox,
+    /// Of the fetch worker.
+    pub fetch: FetchInbox,
+    /// Of the snapshot worker.
+    pub snapshot: SnapshotInbox,
+}
+
+impl Inboxes {
+    /// Moves a worker's input from other inboxes to these.
+    pub fn take_input(&mut self, worker: Worker, from: &mut Inboxes) {
+        match worker {
+            Worker::Raft => {
+                self.raft.answered.append(&mut from.raft.answered);
+                append(&mut self.raft.completions, &mut from.raft.completions);
+                append(&mut self.raft.peers, &mut from.raft.peers);
+                append(&mut self.raft.requests, &mut from.raft.requests);
+            }
+            Worker::Log => {
+                append(&mut self.log.purge_bounds, &mut from.log.purge_bounds);
+                append(&mut self.log.writes, &mut from.log.writes);
+                self.log.committed = from.log.committed;
+            }
+            Worker::Apply => append(&mut self.apply.items, &mut from.apply.items),
+            Worker::Fetch => append(&mut self.fetch.items, &mut from.fetch.items),
+            Worker::Snapshot => append(&mut self.snapshot.prepared, &mut from.snapshot.prepared),
+        }
+    }
+}
+
+/// Moves all items. Other threads wait for this, so if `to` is empty, the queues are only swapped.
+fn append<T>(to: &mut VecDeque<T>, from: &mut VecDeque<T>) {
+    if to.is_empty() { std::mem::swap(to, from) } else { to.append(from) }
+}
+
+/// The output of a worker's run. [`Output::route`] moves all fields except the last one to the
+/// other workers.
+#[derive(Debug)]
+pub struct Output<R> {
+    /// For [`RaftInbox::answered`].
+    pub answered: Vec<Ticket>,
+    /// For [`RaftInbox::completions`].
+    pub completions: Vec<Event>,
+    /// For [`LogInbox::purge_bounds`].
+    pub purge_bounds: Vec<PurgeBound>,
+    /// For [`LogInbox::writes`].
+    pub writes: Vec<Write>,
+    /// For [`LogInbox::committed`], if it rose.
+    pub committed: Option<Index>,
+    /// For [`ApplyInbox::items`].
+    pub apply: Vec<ApplyItem>,
+    /// For [`FetchInbox::items`].
+    pub fetch: Vec<FetchItem>,
+    /// For [`SnapshotInbox::prepared`].
+    pub snapshots: Vec<PreparedSnapshot>,
+    /// For peers, clients and operators.
+    pub outgoing: Outgoing<R>,
+}
+
+impl<R> Output<R> {
+    /// An empty output.
+    pub fn new() -> Output<R> {
+        Output {
+            answered: Vec::new(),
+            completions: Vec::new(),
+            purge_bounds: Vec::new(),
+            writes: Vec::new(),
+            committed: None,
+            apply: Vec::new(),
+            fetch: Vec::new(),
+            snapshots: Vec::new(),
+            outgoing: Outgoing::default(),
+        }
+    }
+
+    /// Moves the output for other workers to their inboxes. [`Output::outgoing`] stays here.
+    pub fn route(&mut self, inboxes: &mut Inboxes) {
+        let Inboxes { raft, log, apply, fetch, snapshot } = inboxes;
+        raft.answered.append(&mut self.answered);
+        move_all(&mut self.completions, &mut raft.completions);
+        move_all(&mut self.purge_bounds, &mut log.purge_bounds);
+        move_all(&mut self.writes, &mut log.writes);
+        log.committed = self.committed.take().unwrap_or(log.committed);
+        move_all(&mut self.apply, &mut apply.items);
+        move_all(&mut self.fetch, &mut fetch.items);
+        move_all(&mut self.snapshots, &mut snapshot.prepared);
+    }
+
+    /// Whether a worker must be woken for its part of this output.
+    pub fn is_urgent_for(&self, worker: Worker) -> bool {
+        // Clients that wait for an entry can be registered when the entry comes.
+        let can_wait = |item: &ApplyItem| {
+            matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(..))
+        };
+        match worker {
+            Worker::Raft => !self.answered.is_empty() || !self.completions.is_empty(),
+            Worker::Log => !self.purge_bounds.is_empty() || !self.writes.is_empty(),
+            Worker::Apply => !self.apply.iter().all(can_wait),
+            Worker::Fetch => !self.fetch.is_empty(),
+            Worker::Snapshot => !self.snapshots.is_empty(),
+        }
+    }
+}
+
+/// Moves all items. Most lists are empty, so that case is fast.
+fn move_all<T>(from: &mut Vec<T>, to: &mut VecDeque<T>) {
+    if !from.is_empty() {
+        to.extend(from.drain(..));
+    }
+}
+
+impl<R> Default for Output<R> {
+    fn default() -> Output<R> {
+        Output::new()
+    }
+}
+
+/// The output for peers, clients and operators.
+#[derive(Debug)]
+pub struct Outgoing<R> {
+    /// Frames for the transport, with their receivers.
+    pub frames: Vec<(NodeId, Frame)>,
+    /// Peers for which the transport must check whether their processes still exist.
+    pub probes: Vec<NodeId>,
+    /// Answers to clients.
+    pub answers: Vec<Answer<R>>,
+    /// Events for logs and metrics.
+    pub notices: Vec<Notice>,
+    /// The node must stop and not start again. Before that it applies and sends what is already in
+    /// the queues.
+    pub stop: Option<StopReason>,
+}
+
+impl<R> Outgoing<R> {
+    /// Whether there is nothing.
+    pub fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+            && self.probes.is_empty()
+            && self.answers.is_empty()
+            && self.notices.is_empty()
+            && self.stop.is_none()
+    }
+
+    /// Adds the output of a later run.
+    pub fn append(&mut self, later: Outgoing<R>) {
+        let Outgoing { frames, probes, answers, notices, stop } = later;
+        self.frames.extend(frames);
+        self.probes.extend(probes);
+        self.answers.extend(answers);
+        self.notices.extend(notices);
+        self.stop = self.stop.take().or(stop);
+    }
+}
+
+impl<R> Default for Outgoing<R> {
+    fn default() -> Outgoing<R> {
+        Outgoing {
+            frames: Vec::new(),
+            probes: Vec::new(),
+            answers: Vec::new(),
+            notices: Vec::new(),
+            stop: None,
+        }
+    }
+}
+
+/// An event for logs and metrics.
+#[derive(Debug)]
+pub enum Notice {
+    /// See [`raft_core::Effect::RoleChanged`].
+    RoleChanged {
+        /// The role now.
+        role: RoleName,
+        /// The term now.
+        term: Term,
+        /// The leader of this term, if known.
+        leader: Option<NodeId>,
+    },
+    /// See [`raft_core::Effect::SteppedDown`].
+    SteppedDown {
+        /// Why.
+        reason: StepDownReason,
+        /// The node to which the leadership was transferred, or which has a higher term.
+        other: Option<NodeId>,
+    },
+    /// See [`raft_core::Effect::MembershipChanged`].
+    MembershipChanged {
+        /// The index of the entry that holds it.
+        index: Index,
+        /// The current membership.
+        membership: Membership,
+    },
+    /// See [`raft_core::Effect::Ignored`].
+    Ignored {
+        /// The sender, if a peer sent it.
+        from: Option<NodeId>,
+        /// Why.
+        reason: Ignored,
+    },
+    /// This leader began a round of heartbeats: to confirm reads, or to inform a removed peer of
+    /// its removal. In a cluster of one member there are no rounds.
+    RoundBegun(Round),
+    /// A peer and this node rejected each other.
+    PeerRejected {
+        /// The peer.
+        peer: NodeId,
+        /// Whether it was the peer that rejected.
+        by_peer: bool,
+        /// Why.
+        error: HandshakeError,
+    },
+    /// See [`TransportEvent::RoundTrip`].
+    RoundTrip {
+        /// The peer.
+        peer: NodeId,
+        /// The time.
+        took: Duration,
+    },
+    /// A snapshot of this node's state is complete.
+    SnapshotTaken(SnapshotMeta),
+    /// A snapshot has replaced the state.
+    SnapshotInstalled(SnapshotMeta),
+    /// The leader offers a snapshot. This node gets no entries until one is installed.
+    SnapshotOffered {
+        /// Whether the disk has enough space for it. If not, the snapshot is rejected, and offered
+        /// again later.
+        fits: bool,
+    },
+    /// See [`raft_core::Effect::NeedsAnotherSnapshot`].
+    NeedsAnotherSnapshot(NodeId),
+    /// A disk operation failed, and can be tried again.
+    Failed {
+        /// What was attempted.
+        what: &'static str,
+        /// Why it failed.
+        error: StorageError,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::CallId;
+
+    #[test]
+    fn the_apply_worker_is_woken_for_entries_and_not_for_clients_that_wait_for_them() {
+        let waiter = || Waiter { ticket: Ticket(1), call: CallId(1) };
+        let is_urgent = |item| {
+            let output = Output::<()> { apply: vec![item], ..Output::new() };
+            output.is_urgent_for(Worker::Apply)
+        };
+        let position = Position::new(1, 1);
+        assert!(!is_urgent(ApplyItem::AwaitPosition { position, waiter: waiter() }));
+        assert!(!is_urgent(ApplyItem::AwaitForwarded(waiter(), Term(1))));
+        assert!(is_urgent(ApplyItem::AwaitRead { index: Index(1), waiter: waiter() }));
+        assert!(is_urgent(ApplyItem::Entries(Vec::new())));
+    }
+
+    #[test]
+    fn work_for_the_fetch_worker_is_shown_in_short() {
+        let id = TransferId::default();
+        let discard = FetchItem::Discard { from: NodeId(2), id };
+        assert_eq!(format!("{discard:?}"), "Discard from=n2 id=0/0");
+    }
+}

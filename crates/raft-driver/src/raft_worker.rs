@@ -1,0 +1,748 @@
+//! The Raft worker: runs the protocol.
+//!
+//! The protocol is in [`raft_core::Raft`], called the core here. A step gives the core an event,
+//! and the core returns effects. This worker sends them to the other workers, to peers and to
+//! clients. Each request has a number, its [`Ticket`], which the core returns with the answer.
+//!
+//! A run handles all input, in this order: completions of the other workers, messages of peers,
+//! requests of clients, and the timers last. After a pause of the process all timers are due
+//! immediately, but a message in the inbox may show that there is still a leader (docs/rules.md,
+//! rule 14). The worker does no I/O and never blocks.
+//!
+//! # Writes
+//!
+//! A leader proposes a client's write. The core returns the position of the entry in the log, and
+//! the apply worker answers the client when that entry is applied. Any other node forwards the
+//! write to the leader with an id. It answers the client when it has itself applied the entry with
+//! that id, so that the client can read its own write on this node (docs/rules.md, rule 11).
+//!
+//! A write is forwarded only once, since the leader may have accepted it even if it is lost. It
+//! names a term, and only the leader of that term accepts it. So if an entry of a later term is
+//! applied first, the write will never be, and the caller may send it again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::{
+    Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
+    NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step, StopReason,
+    Term, Ticket, Time,
+};
+use raft_net::{
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
+};
+
+use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
+use crate::request::{
+    Answer, Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Unknown, Waiter,
+};
+
+/// Owns the core, and the requests that wait for it.
+pub struct RaftWorker {
+    raft: Raft,
+    /// A buffer that all steps use.
+    effects: Effects,
+    /// This node, and this run of its process.
+    own: (NodeId, Incarnation),
+    election_timeout: Duration,
+    role: RoleName,
+    /// The leader of the current term, if known.
+    leader: Option<NodeId>,
+    term: Term,
+    membership: Membership,
+    /// The last entry that the apply worker has reported as applied.
+    applied: Index,
+    requests: PendingRequests,
+    forwards: ReceivedForwards,
+    storage_ids: StorageIds,
+    /// The newest round of heartbeats that was sent, and its term.
+    newest_round: (Term, Round),
+    /// The node must stop. The core gets no more requests.
+    is_stopping: bool,
+    /// When the core's next timer is due. Kept here because it is read far more often than it
+    /// changes.
+    core_wakeup: Time,
+}
+
+impl RaftWorker {
+    /// A worker for a core that was just restored. `storage_id` is that of this
+    /// node's data directory, if it has one.
+    pub fn new(raft: Raft, config: &raft_core::Config, storage_id: Option<u64>) -> RaftWorker {
+        let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
+        let core_wakeup = raft.next_wakeup();
+        let mut storage_ids = StorageIds::default();
+        if let Some(id) = storage_id {
+            storage_ids.learn(config.id, id, &membership);
+        }
+        RaftWorker {
+            raft,
+            effects: Effects::new(),
+            own: (config.id, config.incarnation),
+            election_timeout: config.election_timeout,
+            role,
+            leader,
+            term: hard_state.term,
+            membership,
+            applied,
+            requests: PendingRequests::default(),
+            forwards: ReceivedForwards::default(),
+            storage_ids,
+            newest_round: (hard_state.term, Round::default()),
+            is_stopping: false,
+            core_wakeup,
+        }
+    }
+
+    /// Whether a run would do something now.
+    pub fn has_work(&self, inbox: &RaftInbox, now: Time) -> bool {
+        !inbox.is_empty() || self.next_wakeup() <= now
+    }
+
+    /// When the next timer is due.
+    pub fn next_wakeup(&self) -> Time {
+        self.core_wakeup.min(self.requests.next_deadline())
+    }
+
+    /// A copy of the core's state.
+    pub fn status(&self) -> Status {
+        self.raft.status()
+    }
+
+    /// Updates a copy that [`RaftWorker::status`] returned. Returns whether anything changed.
+    pub fn refresh(&self, status: &mut Status) -> bool {
+        self.raft.refresh(status)
+    }
+
+    /// Handles all input, and the timers that are due.
+    ///
+    /// # Panics
+    ///
+    /// If another worker breaks the contract of the core; see [`Raft::step`].
+    pub fn run<R>(&mut self, now: Time, inbox: &mut RaftInbox, out: &mut Output<R>) {
+        inbox.answered.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
+        while let Some(event) = inbox.completions.pop_front() {
+            if let Event::Applied(index) = event {
+                self.applied = self.applied.max(index);
+            }
+            self.step(now, event, out);
+        }
+        let mut forwarded = Vec::new();
+        while let Some(event) = inbox.peers.pop_front() {
+            self.on_transport(now, event, &mut forwarded, out);
+        }
+        let proposals = self.reject_other_terms(now, forwarded, out);
+        self.handle_requests(now, inbox, proposals, out);
+        self.expire(now, out);
+        self.record_storage_ids(now, out);
+        self.core_wakeup = self.raft.next_wakeup();
+        if self.core_wakeup <= now {
+            self.step(now, Event::Wakeup, out);
+            self.core_wakeup = self.raft.next_wakeup();
+        }
+    }
+
+    /// Answers all clients that wait here, because the node stops. The apply worker answers
+    /// those that wait there.
+    pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
+        let stopping = RequestError::NotDone(NotDone::Stopping);
+        for Request { call, .. } in inbox.requests.drain(..) {
+            out.outgoing.answers.push(Answer { call, result: Err(stopping) });
+        }
+        for request in self.requests.take_all() {
+            let (waiter, error) = match request {
+                PendingRequest::Read(waiter) => (waiter, stopping),
+                PendingRequest::Entry(waiter) | PendingRequest::Transfer(waiter) => {
+                    (waiter, RequestError::Unknown(Unknown::Stopping))
+                }
+                PendingRequest::Forwarded(..) | PendingRequest::StorageIds => continue,
+            };
+            out.outgoing.answers.push(waiter.answer(Err(error)));
+        }
+    }
+
+    fn on_transport<R>(
+        &mut self,
+        now: Time,
+        event: TransportEvent,
+        forwarded: &mut Vec<(Term, Proposal)>,
+        out: &mut Output<R>,
+    ) {
+        match event {
+            TransportEvent::Frame { from, incarnation, frame } => match frame.body {
+                FrameBody::Raft(message) if message.from == from => {
+                    self.step(now, Event::Message { incarnation, message }, out);
+                }
+                FrameBody::Raft(_) => ignore(from, Ignored::Misdirected, out),
+                FrameBody::Forward { term, request, format, payload } => {
+                    if self.forwards.accept(from, incarnation, request) {
+                        let ticket = self.requests.next_ticket();
+                        self.requests.add(ticket, PendingRequest::Forwarded(from, request));
+                        let request = Some(request);
+                        forwarded.push((term, Proposal { ticket, format, payload, request }));
+                    } else {
+                        ignore(from, Ignored::Stale, out);
+                    }
+                }
+                FrameBody::ForwardReply { request, outcome } => {
+                    self.on_forward_reply(from, request, outcome, out);
+                }
+                FrameBody::SnapshotHeader(header) => {
+                    out.fetch.push(FetchItem::Header(from, header));
+                }
+                FrameBody::SnapshotChunk(chunk) => out.fetch.push(FetchItem::Chunk(from, chunk)),
+                FrameBody::SnapshotProgress(progress) => {
+                    out.fetch.push(FetchItem::Progress(from, progress));
+                }
+            },
+            TransportEvent::PeerConnected { peer, storage_id, .. } => {
+                self.storage_ids.learn(peer, storage_id, &self.membership);
+            }
+            TransportEvent::PeerUnreachable(peer) => {
+                out.fetch.push(FetchItem::PeerLost(peer));
+                self.step(now, Event::PeerUnreachable(peer), out);
+            }
+            TransportEvent::PeerGone { peer, incarnation } => {
+                self.forwards.forget(peer, incarnation);
+                out.fetch.push(FetchItem::PeerLost(peer));
+                self.step(now, Event::PeerGone { peer, incarnation }, out);
+            }
+            TransportEvent::Rejected { peer, by_peer, error } => {
+                // The peer has committed this node's removal, so it is final.
+                if by_peer && matches!(error, HandshakeError::Removed { .. }) {
+                    self.is_stopping = true;
+                    out.outgoing.stop = Some(StopReason::Removed);
+                }
+                out.outgoing.notices.push(Notice::PeerRejected { peer, by_peer, error });
+            }
+            TransportEvent::RoundTrip { peer, took } => {
+                out.outgoing.notices.push(Notice::RoundTrip { peer, took });
+            }
+        }
+    }
+
+    /// Rejects the forwarded writes of other terms than the current one, and returns the rest. To be
+    /// called after all messages of a run, since they can change the term.
+    fn reject_other_terms<R>(
+        &mut self,
+        now: Time,
+        forwarded: Vec<(Term, Proposal)>,
+        out: &mut Output<R>,
+    ) -> Vec<Proposal> {
+        let mut proposals = Vec::with_capacity(forwarded.len());
+        for (term, proposal) in forwarded {
+            if term == self.term {
+                proposals.push(proposal);
+            } else {
+                let reply = Reply::Rejected { reason: Rejection::NotLeader, leader: self.leader };
+                self.on_answer(now, proposal.ticket, reply, out);
+            }
+        }
+        proposals
+    }
+
+    /// Handles the leader's rejection of a forwarded write. An acceptance needs no handling: the
+    /// client is answered when the entry is applied.
+    fn on_forward_reply<R>(
+        &mut self,
+        from: NodeId,
+        request: RequestId,
+        outcome: ForwardOutcome,
+        out: &mut Output<R>,
+    ) {
+        if (request.node, request.incarnation) != self.own {
+            ignore(from, Ignored::Stale, out);
+            return;
+        }
+        if let ForwardOutcome::Rejected { reason, .. } = outcome {
+            let ticket = Ticket(request.counter);
+            let reason = rejection_of(reason);
+            out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
+        }
+    }
+
+    /// Handles all requests. The commands, with those that peers have forwarded, are proposed
+    /// together, so that they share one write to the log and one sync.
+    fn handle_requests<R>(
+        &mut self,
+        now: Time,
+        inbox: &mut RaftInbox,
+        mut proposals: Vec<Proposal>,
+        out: &mut Output<R>,
+    ) {
+        while let Some(Request { call, deadline, body }) = inbox.requests.pop_front() {
+            let ticket = self.requests.next_ticket();
+            let client = Waiter { ticket, call };
+            let rejection = match &body {
+                _ if self.is_stopping => Some(NotDone::Stopping),
+                _ if deadline <= now => Some(NotDone::TimedOut),
+                RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
+                    Some(NotDone::TooLarge)
+                }
+                _ => None,
+            };
+            if let Some(why) = rejection {
+                out.outgoing.answers.push(client.answer(Err(RequestError::NotDone(why))));
+                continue;
+            }
+            self.requests.set_deadline(ticket, deadline);
+            match body {
+                RequestBody::Write { format, payload } => {
+                    if self.role == RoleName::Leader {
+                        self.requests.add(ticket, PendingRequest::Entry(client));
+                        proposals.push(Proposal { ticket, format, payload, request: None });
+                    } else {
+                        self.forward(client, format, payload, out);
+                    }
+                }
+                RequestBody::Read => {
+                    self.requests.add(ticket, PendingRequest::Read(client));
+                    self.step(now, Event::Read(ticket), out);
+                }
+                RequestBody::ChangeMembership(change) => {
+                    // Earlier requests are proposed first.
+                    self.propose(now, std::mem::take(&mut proposals), out);
+                    self.requests.add(ticket, PendingRequest::Entry(client));
+                    self.step(now, Event::ChangeMembership { ticket, change }, out);
+                }
+                RequestBody::TransferLeadership(to) => {
+                    self.propose(now, std::mem::take(&mut proposals), out);
+                    self.requests.add(ticket, PendingRequest::Transfer(client));
+                    self.step(now, Event::TransferLeadership { ticket, to }, out);
+                }
+            }
+        }
+        self.propose(now, proposals, out);
+    }
+
+    fn propose<R>(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut Output<R>) {
+        if !proposals.is_empty() {
+            self.step(now, Event::Propose(proposals), out);
+        }
+    }
+
+    /// Forwards a write to the leader, once (docs/rules.md, rule 11). The client is registered
+    /// before the frame is sent. So it is registered before the entry is applied.
+    fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
+        let Some(leader) = self.leader else {
+            let error = RequestError::NotDone(NotDone::NoLeader);
+            self.requests.remove_deadline(client.ticket);
+            out.outgoing.answers.push(client.answer(Err(error)));
+            return;
+        };
+        let (node, incarnation) = self.own;
+        let request = RequestId { node, incarnation, counter: client.ticket.0 };
+        out.apply.push(ApplyItem::AwaitForwarded(client, self.term));
+        let body = FrameBody::Forward { term: self.term, request, format, payload };
+        out.outgoing.frames.push((leader, Frame::new(body)));
+    }
+
+    /// Answers the requests whose deadline has come.
+    fn expire<R>(&mut self, now: Time, out: &mut Output<R>) {
+        while let Some(ticket) = self.requests.take_expired(now) {
+            let (client, error) = match self.requests.take(ticket) {
+                None => {
+                    out.apply.push(ApplyItem::Expired(ticket));
+                    continue;
+                }
+                Some(PendingRequest::Read(client)) => {
+                    (client, RequestError::NotDone(NotDone::TimedOut))
+                }
+                Some(PendingRequest::Entry(client) | PendingRequest::Transfer(client)) => {
+                    (client, RequestError::Unknown(Unknown::TimedOut))
+                }
+                Some(PendingRequest::Forwarded(..) | PendingRequest::StorageIds) => {
+                    panic!("only requests of this node's clients have deadlines");
+                }
+            };
+            out.outgoing.answers.push(client.answer(Err(error)));
+        }
+    }
+
+    /// On a leader, proposes to record the storage ids that the membership lacks.
+    fn record_storage_ids<R>(&mut self, now: Time, out: &mut Output<R>) {
+        if self.role != RoleName::Leader || self.is_stopping {
+            return;
+        }
+        if let Some(change) = self.storage_ids.take_change(now) {
+            let ticket = self.requests.next_ticket();
+            self.requests.add(ticket, PendingRequest::StorageIds);
+            self.step(now, Event::ChangeMembership { ticket, change }, out);
+        }
+    }
+
+    /// Steps the core and handles its effects.
+    fn step<R>(&mut self, now: Time, event: Event, out: &mut Output<R>) {
+        let mut effects = std::mem::take(&mut self.effects);
+        self.raft.step(now, event, &mut effects);
+        for effect in effects.drain() {
+            self.handle_effect(now, effect, out);
+        }
+        self.effects = effects;
+    }
+
+    /// Sends an effect to the worker, peer or client that it is for.
+    fn handle_effect<R>(&mut self, now: Time, effect: Effect, out: &mut Output<R>) {
+        match effect {
+            Effect::Persist(write) => out.writes.push(write),
+            Effect::Send(message) => {
+                self.notice_round(&message, out);
+                let to = message.to;
+                out.outgoing.frames.push((to, Frame::new(FrameBody::Raft(message))));
+            }
+            Effect::Apply(entries) => {
+                out.committed = entries.last().map(|entry| entry.index).or(out.committed);
+                out.apply.push(ApplyItem::Entries(entries));
+            }
+            Effect::ApplySnapshot(index) => out.apply.push(ApplyItem::InstallSnapshot(index)),
+            Effect::Fetch { id, epoch, first, last, max_bytes, for_state } => {
+                out.fetch.push(FetchItem::Read { id, epoch, first, last, max_bytes, for_state });
+            }
+            Effect::SendSnapshot { to, term, id } => {
+                out.fetch.push(FetchItem::SendSnapshot { to, term, id });
+            }
+            Effect::TakeSnapshot => out.apply.push(ApplyItem::TakeSnapshot),
+            Effect::NeedsAnotherSnapshot(peer) => {
+                out.outgoing.notices.push(Notice::NeedsAnotherSnapshot(peer))
+            }
+            Effect::DiscardSnapshot { from, id } => {
+                out.fetch.push(FetchItem::Discard { from, id });
+            }
+            Effect::Answer { ticket, reply } => self.on_answer(now, ticket, reply, out),
+            Effect::RoleChanged { role, term, leader } => {
+                (self.role, self.term, self.leader) = (role, term, leader);
+                out.outgoing.notices.push(Notice::RoleChanged { role, term, leader });
+            }
+            Effect::SteppedDown { reason, other } => {
+                out.outgoing.notices.push(Notice::SteppedDown { reason, other });
+            }
+            Effect::MembershipChanged { index, membership } => {
+                self.storage_ids.update_unrecorded(&membership);
+                self.membership = membership.clone();
+                out.outgoing.notices.push(Notice::MembershipChanged { index, membership });
+            }
+            Effect::Probe(peer) => out.outgoing.probes.push(peer),
+            Effect::Ignored { from, reason } => {
+                out.outgoing.notices.push(Notice::Ignored { from, reason });
+            }
+            Effect::Stop(reason) => {
+                self.is_stopping = true;
+                out.outgoing.stop = Some(reason);
+            }
+        }
+    }
+
+    /// Reports the beginning of a round of heartbeats. Later heartbeats have the same round number
+    /// until the core begins another round.
+    fn notice_round<R>(&mut self, message: &Message, out: &mut Output<R>) {
+        let Body::Heartbeat { round, .. } = message.body else { return };
+        let (term, newest) = self.newest_round;
+        let newest = if term == message.term { newest } else { Round::default() };
+        if round > newest {
+            out.outgoing.notices.push(Notice::RoundBegun(round));
+        }
+        self.newest_round = (message.term, round.max(newest));
+    }
+
+    /// Handles the core's answer to a request. If the request has expired meanwhile, the client
+    /// has an answer already.
+    fn on_answer<R>(&mut self, now: Time, ticket: Ticket, reply: Reply, out: &mut Output<R>) {
+        match self.requests.take(ticket) {
+            Some(
+                PendingRequest::Entry(client)
+                | PendingRequest::Read(client)
+                | PendingRequest::Transfer(client),
+            ) => {
+                self.answer_client(client, reply, out);
+            }
+            Some(PendingRequest::Forwarded(peer, request)) => {
+                answer_peer(peer, request, &reply, out)
+            }
+            Some(PendingRequest::StorageIds) => {
+                let pause = match reply {
+                    Reply::Rejected { .. } => self.election_timeout,
+                    _ => Duration::ZERO,
+                };
+                self.storage_ids.answered(now.after(pause));
+            }
+            None => {}
+        }
+    }
+
+    fn answer_client<R>(&mut self, client: Waiter, reply: Reply, out: &mut Output<R>) {
+        let result = match reply {
+            Reply::Accepted(position) => {
+                out.apply.push(ApplyItem::AwaitPosition { position, waiter: client });
+                return;
+            }
+            Reply::ReadAt(index) if index > self.applied => {
+                out.apply.push(ApplyItem::AwaitRead { index, waiter: client });
+                return;
+            }
+            Reply::ReadAt(_) => Ok(Done::Readable(self.applied)),
+            Reply::Transferred(to) => Ok(Done::Transferred(to)),
+            Reply::Rejected { reason, leader } => Err(match reason {
+                // The other node may still win the election that the transfer started.
+                Rejection::TransferTimedOut => RequestError::Unknown(Unknown::TimedOut),
+                Rejection::NotLeader if leader.is_none() => {
+                    RequestError::NotDone(NotDone::NoLeader)
+                }
+                reason => RequestError::NotDone(NotDone::Rejected(reason)),
+            }),
+        };
+        self.requests.remove_deadline(client.ticket);
+        out.outgoing.answers.push(client.answer(result));
+    }
+}
+
+fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
+    out.outgoing.notices.push(Notice::Ignored { from: Some(from), reason });
+}
+
+/// Informs a peer that its forwarded write was rejected. An accepted write needs no answer, since
+/// the peer applies the entry itself.
+fn answer_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
+    let Reply::Rejected { reason, leader } = *reply else { return };
+    let reason = ForwardRejection::of_proposal(reason)
+        .expect("each rejection of a proposal can be sent to a peer");
+    let outcome = ForwardOutcome::Rejected { reason, leader };
+    out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardReply { request, outcome })));
+}
+
+/// The reason for the client, when the leader rejected a forwarded write.
+fn rejection_of(rejection: ForwardRejection) -> Rejection {
+    match rejection {
+        ForwardRejection::NotLeader => Rejection::NotLeader,
+        ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
+        ForwardRejection::Transferring => Rejection::Transferring,
+        ForwardRejection::Overloaded => Rejection::Overloaded,
+    }
+}
+
+/// The requests that the core has not answered, and the deadlines of all requests of clients. The
+/// deadlines include those of requests that wait at the apply worker.
+///
+/// Tickets increase while the process runs, so a ticket can identify the request in an entry
+/// too ([`RequestId::counter`]).
+#[derive(Debug, Default)]
+struct PendingRequests {
+    last_ticket: u64,
+    pending: BTreeMap<Ticket, PendingRequest>,
+    deadlines: BTreeMap<Ticket, Time>,
+    by_deadline: BTreeSet<(Time, Ticket)>,
+}
+
+/// A request to the core, by its origin.
+#[derive(Debug)]
+enum PendingRequest {
+    /// A client's write or membership change, which becomes an entry.
+    Entry(Waiter),
+    /// A client's read, which needs an index.
+    Read(Waiter),
+    /// A client's transfer of the leadership.
+    Transfer(Waiter),
+    /// A write that a peer forwarded.
+    Forwarded(NodeId, RequestId),
+    /// This worker's change of membership that records storage ids.
+    StorageIds,
+}
+
+impl PendingRequests {
+    /// A new ticket.
+    fn next_ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        Ticket(self.last_ticket)
+    }
+
+    /// Adds a request. To be called before the core gets it.
+    fn add(&mut self, ticket: Ticket, request: PendingRequest) {
+        let before = self.pending.insert(ticket, request);
+        assert!(before.is_none(), "request {ticket} was made already");
+    }
+
+    /// Removes a request that has an answer; `None` if it has expired meanwhile.
+    fn take(&mut self, ticket: Ticket) -> Option<PendingRequest> {
+        self.pending.remove(&ticket)
+    }
+
+    /// Sets the deadline of a client's request.
+    fn set_deadline(&mut self, ticket: Ticket, deadline: Time) {
+        self.deadlines.insert(ticket, deadline);
+        self.by_deadline.insert((deadline, ticket));
+    }
+
+    /// Removes the deadline of a request that has an answer.
+    fn remove_deadline(&mut self, ticket: Ticket) {
+        if let Some(deadline) = self.deadlines.remove(&ticket) {
+            self.by_deadline.remove(&(deadline, ticket));
+        }
+    }
+
+    /// The earliest deadline.
+    fn next_deadline(&self) -> Time {
+        self.by_deadline.first().map_or(Time::NEVER, |(deadline, _)| *deadline)
+    }
+
+    /// Removes a deadline that has come, and returns the ticket of its request.
+    fn take_expired(&mut self, now: Time) -> Option<Ticket> {
+        let (deadline, ticket) = *self.by_deadline.first()?;
+        if deadline > now {
+            return None;
+        }
+        self.remove_deadline(ticket);
+        Some(ticket)
+    }
+
+    /// Removes all requests.
+    fn take_all(&mut self) -> Vec<PendingRequest> {
+        self.deadlines.clear();
+        self.by_deadline.clear();
+        std::mem::take(&mut self.pending).into_values().collect()
+    }
+}
+
+/// Recognises forwarded writes that arrive twice.
+///
+/// It holds the number of the last forwarded write of each peer, for each run of its process. A
+/// peer numbers its forwarded writes and sends each once, in order. So a number that is not higher
+/// than the last one is a duplicate, and accepting it would apply the write twice.
+#[derive(Debug, Default)]
+struct ReceivedForwards {
+    last: BTreeMap<(NodeId, Incarnation), u64>,
+}
+
+impl ReceivedForwards {
+    /// Records the number of this write. Returns whether to accept the write.
+    fn accept(&mut self, from: NodeId, incarnation: Incarnation, id: RequestId) -> bool {
+        if (id.node, id.incarnation) != (from, incarnation) {
+            return false;
+        }
+        let last = self.last.entry((from, incarnation)).or_insert(0);
+        let is_new = id.counter > *last;
+        *last = id.counter.max(*last);
+        is_new
+    }
+
+    /// Removes the number of a peer's process that has ended.
+    fn forget(&mut self, peer: NodeId, incarnation: Incarnation) {
+        self.last.remove(&(peer, incarnation));
+    }
+}
+
+/// The ids of the members' data directories, which the leader records in the membership.
+///
+/// A member whose disk was wiped has lost its votes and entries, and must not come back under its
+/// old node id (docs/rules.md, rule 13). So the leader records the id of each member's directory when
+/// it first learns it. From then on the handshake rejects this member if it has another directory.
+#[derive(Debug, Default)]
+struct StorageIds {
+    known: BTreeMap<NodeId, u64>,
+    /// The steps that record the known ids that the membership lacks.
+    unrecorded: Vec<Step>,
+    /// A change was proposed and has no answer yet.
+    is_proposed: bool,
+    /// No change is proposed before this time. Set after a rejection.
+    retry_at: Time,
+}
+
+impl StorageIds {
+    /// Adds the directory's id of a member, which may be this node. If a member already has another id
+    /// here, its directory was wiped before the first id was recorded. Then the first id is kept. Once
+    /// it is recorded, the member is rejected.
+    fn learn(&mut self, node: NodeId, id: u64, membership: &Membership) {
+        self.known.entry(node).or_insert(id);
+        self.update_unrecorded(membership);
+    }
+
+    /// Updates the list of known ids that the membership lacks.
+    fn update_unrecorded(&mut self, membership: &Membership) {
+        let missing = |node: &NodeId| {
+            membership.members.get(node).is_some_and(|member| member.storage_id.is_none())
+        };
+        let unrecorded = self.known.iter().filter(|(node, _)| missing(node));
+        let step = |(id, storage_id): (&NodeId, &u64)| Step::SetStorage {
+            id: *id,
+            storage_id: *storage_id,
+        };
+        self.unrecorded =
+            if membership.is_joint() { Vec::new() } else { unrecorded.map(step).collect() };
+    }
+
+    /// Returns the change that a leader must propose now, if any. The caller proposes it
+    /// immediately.
+    fn take_change(&mut self, now: Time) -> Option<Change> {
+        if self.unrecorded.is_empty() || self.is_proposed || now < self.retry_at {
+            return None;
+        }
+        self.is_proposed = true;
+        Some(Change::Steps { steps: self.unrecorded.clone(), leave: Leave::Auto })
+    }
+
+    /// Handles the core's answer to the change, accepted or rejected.
+    fn answered(&mut self, retry_at: Time) {
+        self.is_proposed = false;
+        self.retry_at = retry_at;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_expire_in_the_order_of_their_deadlines_unless_they_are_answered() {
+        let mut requests = PendingRequests::default();
+        let (first, second, third) =
+            (requests.next_ticket(), requests.next_ticket(), requests.next_ticket());
+        requests.set_deadline(first, Time(30));
+        requests.set_deadline(second, Time(10));
+        requests.set_deadline(third, Time(20));
+        assert_eq!(requests.next_deadline(), Time(10));
+        assert_eq!(requests.take_expired(Time(9)), None);
+        requests.remove_deadline(third);
+        assert_eq!(requests.take_expired(Time(30)), Some(second));
+        assert_eq!(requests.take_expired(Time(30)), Some(first));
+        assert_eq!(requests.take_expired(Time(30)), None);
+        assert_eq!(requests.next_deadline(), Time::NEVER);
+    }
+
+    #[test]
+    fn a_forwarded_write_is_accepted_once_and_only_from_the_node_in_its_id() {
+        let mut forwards = ReceivedForwards::default();
+        let (node, incarnation) = (NodeId(2), Incarnation(7));
+        let id = |counter| RequestId { node, incarnation, counter };
+        assert!(forwards.accept(node, incarnation, id(3)));
+        assert!(!forwards.accept(node, incarnation, id(3)), "a repeat");
+        assert!(!forwards.accept(node, incarnation, id(2)), "a late repeat");
+        assert!(!forwards.accept(NodeId(3), incarnation, id(4)), "of another node");
+        assert!(!forwards.accept(node, Incarnation(8), id(4)), "of another process");
+        assert!(forwards.accept(node, incarnation, id(4)));
+        forwards.forget(node, incarnation);
+        assert!(forwards.last.is_empty(), "nothing is kept of a process that ended");
+    }
+
+    #[test]
+    fn unrecorded_storage_ids_are_proposed_again_only_after_an_answer() {
+        let mut membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+        let mut ids = StorageIds::default();
+        assert_eq!(ids.take_change(Time(0)), None);
+        ids.learn(NodeId(2), 22, &membership);
+        ids.learn(NodeId(2), 23, &membership);
+        ids.learn(NodeId(9), 99, &membership);
+        let step = Step::SetStorage { id: NodeId(2), storage_id: 22 };
+        let change = Change::Steps { steps: vec![step], leave: Leave::Auto };
+        assert_eq!(
+            ids.take_change(Time(0)),
+            Some(change.clone()),
+            "the first id, and none of a non-member"
+        );
+        assert_eq!(ids.take_change(Time(0)), None, "an answer is awaited");
+        ids.answered(Time(5));
+        assert_eq!(ids.take_change(Time(4)), None);
+        assert_eq!(ids.take_change(Time(5)), Some(change.clone()));
+        ids.answered(Time(6));
+        membership = membership.changed(&change).expect("the change makes sense");
+        ids.update_unrecorded(&membership);
+        assert_eq!(ids.take_change(Time(6)), None);
+    }
+}

@@ -1,0 +1,125 @@
+//! Recovery at the start of a node: compares log, state and snapshots, and repairs what a crash has
+//! interrupted (docs/rules.md, rule 9).
+//!
+//! Each of the three is consistent after a crash, but they might not fit together:
+//!
+//! | found | meaning | action |
+//! |---|---|---|
+//! | state older than the newest snapshot | a crash interrupted an installation; or the state is kept in memory, or was kept in memory in the last run | the state is replaced by the snapshot |
+//! | state just replaced, and ahead of the log | a crash came before the log was reset | the log is reset |
+//! | state ahead of the log otherwise | synced entries are lost | rejected |
+//! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
+//! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
+//!
+//! Rejected means that the member must be removed and added anew, since it may have
+//! acknowledged entries that it no longer has.
+
+use std::sync::Arc;
+
+use raft_core::{Index, LogSummary, Position, RestoreError, Saved, SnapshotMeta};
+use raft_storage::{LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError};
+
+use crate::error::OpenError;
+use crate::queues::PurgeBound;
+
+/// The opened stores of a node.
+pub struct Stores<S> {
+    /// Log and hard state.
+    pub log: Box<dyn LogStore>,
+    /// The state.
+    pub machine: S,
+    /// Snapshots.
+    pub snapshots: Arc<dyn SnapshotStore>,
+}
+
+/// The result of [`recover`].
+#[derive(Debug)]
+pub struct Recovered {
+    /// For [`raft_core::Raft::restore`].
+    pub saved: Saved,
+    /// How far the log may be purged now.
+    pub purge_bound: PurgeBound,
+    /// Whether the log was reset, since a crash had interrupted the installation of a snapshot.
+    pub finished_install: bool,
+    /// The bytes of an incomplete last group of writes that the log store cut off. Such a group was
+    /// never synced.
+    pub cut_off_bytes: u64,
+}
+
+/// Compares the stores with each other, and completes what a crash interrupted. Entries are not
+/// read here. The core later requests those that the state lacks, in batches.
+///
+/// # Errors
+///
+/// If a disk operation fails, or the stores contradict each other.
+pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, OpenError> {
+    install_newest_snapshot(stores)?;
+    let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
+        stores.log.recovered().clone();
+    let finished_install = stores.machine.install_unfinished();
+    if finished_install {
+        log = reset_log(stores)?;
+    }
+    let applied = stores.machine.applied().position;
+    let (base, last) = (log.base().index, log.last().index);
+    if applied.index > last {
+        return Err(RestoreError::StateAheadOfLog { applied: applied.index, last }.into());
+    }
+    if applied.index < base {
+        let first = log.first_index();
+        return Err(RestoreError::LogBeginsTooLate { applied: applied.index, first }.into());
+    }
+    if !log.holds(applied) {
+        return Err(OpenError::StateOfAnotherLog { applied });
+    }
+    // The bootstrap snapshot at index 0 has no files: it is empty.
+    let newest = stores.snapshots.newest().map_or(Index::ZERO, |meta| meta.position.index);
+    let purge_bound = PurgeBound { durable: stores.machine.durable()?, snapshot: newest };
+    let applied = applied.index;
+    let snapshot = newest.min(applied);
+    let saved = Saved { hard_state, log, applied, committed, snapshot };
+    Ok(Recovered { saved, purge_bound, finished_install, cut_off_bytes })
+}
+
+/// If the state is older than the newest snapshot, replaces it by that snapshot and returns what
+/// the snapshot covers. A second call does nothing.
+///
+/// A node makes its state durable up to the end of a snapshot before it completes the
+/// snapshot. So there are three reasons for an older state: a crash interrupted the
+/// installation of a snapshot from a leader; the state is kept in memory; or it was kept in memory
+/// in the last run, and this is an older state on the disk.
+///
+/// # Errors
+///
+/// If a disk operation fails, or the snapshot is damaged.
+pub fn install_newest_snapshot<S: StateMachine>(
+    stores: &mut Stores<S>,
+) -> Result<Option<SnapshotMeta>, StorageError> {
+    let applied = stores.machine.applied().position.index;
+    let newest = stores.snapshots.newest().filter(|newest| newest.position.index > applied);
+    if newest.is_some() {
+        stores.machine.install(stores.snapshots.open_newest()?.as_mut())?;
+    }
+    // If the log has to be reset, the installation stays unfinished until `recover` has done that.
+    let covered = stores.machine.applied().position;
+    if stores.machine.install_unfinished() && !must_be_reset(&stores.log.recovered().log, covered) {
+        stores.machine.finish_install()?;
+    }
+    Ok(newest)
+}
+
+/// Resets the log to begin after the state. The snapshot up to there is already the newest one. If
+/// the node crashes during the reset, the next start repeats it.
+fn reset_log<S: StateMachine>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
+    let covered = stores.machine.applied();
+    stores.log.write(&[LogWrite::Reset(covered.clone())])?;
+    stores.machine.finish_install()?;
+    Ok(LogSummary::new(covered))
+}
+
+/// Whether a log has to be reset to begin after an installed snapshot. A log that holds the last
+/// position of the snapshot must stay as it is: either it was reset before the crash, or the node
+/// has since run with its state in memory, and the log's new entries must not be lost.
+fn must_be_reset(log: &LogSummary, covered: Position) -> bool {
+    covered.index >= log.base().index && !log.holds(covered)
+}

@@ -1,0 +1,288 @@
+//! Requests of clients, their answers, and those that have no answer yet.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use raft_core::{Change, Index, NodeId, Position, Rejection, Ticket, Time};
+
+use crate::config::DriverLimits;
+
+/// The caller's own number for a request. The answer has the same number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId(pub u64);
+
+impl fmt::Display for CallId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "c{}", self.0)
+    }
+}
+
+/// A client's request. It gets exactly one [`Answer`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Request {
+    /// The request's number.
+    pub call: CallId,
+    /// When the client gets a timeout error.
+    pub deadline: Time,
+    /// The request itself.
+    pub body: RequestBody,
+}
+
+/// The request itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestBody {
+    /// Replicate a command through the leader.
+    Write {
+        /// The version of the payload's encoding.
+        format: u8,
+        /// The command.
+        payload: Bytes,
+    },
+    /// A linearizable read: answer when the store has applied all writes that were acknowledged
+    /// before this request. The caller then reads the store itself.
+    Read,
+    /// Change the membership. Only the leader accepts this.
+    ChangeMembership(Change),
+    /// Transfer the leadership to this voter. With `None`, the leader chooses the reachable voter
+    /// that has applied the most entries. Only the leader accepts this.
+    TransferLeadership(Option<NodeId>),
+}
+
+impl RequestBody {
+    /// The size of the command, if it has one.
+    fn bytes(&self) -> u64 {
+        match self {
+            RequestBody::Write { payload, .. } => payload.len() as u64,
+            RequestBody::Read
+            | RequestBody::ChangeMembership(_)
+            | RequestBody::TransferLeadership(_) => 0,
+        }
+    }
+}
+
+/// The answer to a request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Answer<R> {
+    /// The request's number.
+    pub call: CallId,
+    /// The result, or why there is none.
+    pub result: Result<Done<R>, RequestError>,
+}
+
+/// What was done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Done<R> {
+    /// The command is durable on a majority and applied here.
+    Written {
+        /// Its entry.
+        position: Position,
+        /// The state machine's reply.
+        reply: R,
+    },
+    /// The store may be read now. It has applied all entries up to this index.
+    Readable(Index),
+    /// The change of membership is committed.
+    Changed(Position),
+    /// The leadership was transferred. This is the new leader.
+    Transferred(NodeId),
+}
+
+/// Why a request failed. The variant tells the caller whether a retry is safe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The request was not performed and never will be. The client may send it again.
+    #[error("not done: {0}")]
+    NotDone(NotDone),
+    /// The request may have been performed, or may still be. Before the client sends it again, it
+    /// should read the store to find out.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(Unknown),
+}
+
+/// The largest command that is accepted, in bytes. A larger one would not fit into a message
+/// between nodes. So its entry could not be replicated, and no entry after it could be committed.
+pub const MAX_COMMAND_BYTES: usize = raft_net::codec::MAX_CONTENT_BYTES;
+
+/// Why a request was certainly not performed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotDone {
+    /// No leader is known.
+    #[error("there is no leader; try again later")]
+    NoLeader,
+    /// The core rejected it, on this node or on the leader.
+    #[error("{0}")]
+    Rejected(Rejection),
+    /// A later leader has committed an entry, and the log before that does not have this request.
+    #[error("its log entry was replaced by a later leader; try again")]
+    Replaced,
+    /// The command has more than [`MAX_COMMAND_BYTES`].
+    #[error("the command is larger than nodes can send each other; write less at once")]
+    TooLarge,
+    /// The deadline has passed, and the request changed nothing.
+    #[error("request timed out; try again later")]
+    TimedOut,
+    /// The node stops.
+    #[error("the node is stopping; ask another one")]
+    Stopping,
+}
+
+/// Why it is not known whether a request was performed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unknown {
+    /// The deadline has passed.
+    #[error("request timed out")]
+    TimedOut,
+    /// This node's state was replaced by a snapshot, which may include the write or not.
+    #[error("this node was brought up to date by a snapshot")]
+    SnapshotInstalled,
+    /// The node stops.
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+/// A client that waits for the answer to its request.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Waiter {
+    /// The node's number for the request.
+    pub ticket: Ticket,
+    /// The caller's number for it.
+    pub call: CallId,
+}
+
+impl Waiter {
+    /// The answer to this client.
+    pub fn answer<R>(self, result: Result<Done<R>, RequestError>) -> Answer<R> {
+        Answer { call: self.call, result }
+    }
+}
+
+/// The requests that have no answer yet, each with its caller.
+///
+/// Their number and the bytes of their commands are limited here. No later step rejects a
+/// request because there are too many, and none blocks.
+#[derive(Debug)]
+pub struct PendingCalls<C> {
+    max_requests: u64,
+    max_bytes: u64,
+    /// The caller of each request, and the bytes of its command.
+    calls: BTreeMap<CallId, (C, u64)>,
+    bytes: u64,
+}
+
+/// Too many requests are pending. Try again when some have been answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("too many requests: {requests} with {bytes} bytes are being served; try again later")]
+pub struct TooManyRequests {
+    /// The number of pending requests.
+    pub requests: u64,
+    /// The bytes of their commands.
+    pub bytes: u64,
+}
+
+impl<C> PendingCalls<C> {
+    /// No request is pending.
+    pub fn new(limits: &DriverLimits) -> PendingCalls<C> {
+        PendingCalls {
+            max_requests: limits.admitted_requests,
+            max_bytes: limits.admitted_bytes,
+            calls: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Adds a request. A command larger than the limit is admitted while no other request
+    /// is pending; otherwise it could never be.
+    ///
+    /// # Errors
+    ///
+    /// If too many requests are pending.
+    ///
+    /// # Panics
+    ///
+    /// If a request with this number is pending.
+    pub fn admit(
+        &mut self,
+        call: CallId,
+        body: &RequestBody,
+        caller: C,
+    ) -> Result<(), TooManyRequests> {
+        let (requests, bytes) = (self.count(), body.bytes());
+        let fits =
+            requests < self.max_requests && self.bytes.saturating_add(bytes) <= self.max_bytes;
+        if !fits && requests > 0 {
+            return Err(TooManyRequests { requests, bytes: self.bytes });
+        }
+        let before = self.calls.insert(call, (caller, bytes));
+        assert!(before.is_none(), "request {call} is pending already");
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Removes a request that has an answer. Returns its caller, if it was pending.
+    pub fn complete(&mut self, call: CallId) -> Option<C> {
+        let (caller, bytes) = self.calls.remove(&call)?;
+        self.bytes -= bytes;
+        Some(caller)
+    }
+
+    /// The number of pending requests.
+    pub fn count(&self) -> u64 {
+        self.calls.len() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pending(admitted_requests: u64, admitted_bytes: u64) -> PendingCalls<&'static str> {
+        let limits = DriverLimits { admitted_requests, admitted_bytes, ..DriverLimits::default() };
+        PendingCalls::new(&limits)
+    }
+
+    fn write(bytes: usize) -> RequestBody {
+        RequestBody::Write { format: 1, payload: vec![0; bytes].into() }
+    }
+
+    #[test]
+    fn a_call_is_shown_by_its_number() {
+        assert_eq!(CallId(7).to_string(), "c7");
+    }
+
+    #[test]
+    fn too_many_requests_are_rejected() {
+        let mut pending = pending(2, 100);
+        assert_eq!(pending.admit(CallId(1), &write(1), "first"), Ok(()));
+        assert_eq!(pending.admit(CallId(2), &write(1), "second"), Ok(()));
+        let rejected = TooManyRequests { requests: 2, bytes: 2 };
+        assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Err(rejected));
+        assert_eq!(pending.complete(CallId(1)), Some("first"));
+        assert_eq!(pending.complete(CallId(1)), None, "it was completed before");
+        assert_eq!(pending.complete(CallId(3)), None, "it was rejected");
+        assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Ok(()));
+        assert_eq!(pending.complete(CallId(2)), Some("second"));
+        assert_eq!(pending.complete(CallId(3)), Some("third"));
+        assert_eq!((pending.count(), pending.bytes), (0, 0));
+    }
+
+    #[test]
+    fn too_many_bytes_are_rejected() {
+        let mut pending = pending(10, 100);
+        assert_eq!(pending.admit(CallId(1), &write(90), ""), Ok(()));
+        assert!(pending.admit(CallId(2), &write(11), "").is_err());
+        assert_eq!(pending.admit(CallId(2), &write(10), ""), Ok(()), "there is just enough room");
+        pending.complete(CallId(1));
+        assert_eq!(pending.bytes, 10);
+    }
+
+    #[test]
+    fn a_request_larger_than_the_limit_is_admitted_alone() {
+        let mut pending = pending(10, 100);
+        assert_eq!(pending.admit(CallId(1), &write(1000), ""), Ok(()));
+        assert!(pending.admit(CallId(2), &write(0), "").is_err());
+        pending.complete(CallId(1));
+        assert_eq!(pending.admit(CallId(2), &write(1), ""), Ok(()));
+        assert!(pending.admit(CallId(3), &write(1000), "").is_err());
+    }
+}

@@ -1,0 +1,259 @@
+//! Tests of the apply worker: which answer each client gets.
+
+use raft_core::{
+    Entry, Event, Incarnation, Index, Membership, NodeId, Position, Rejection, RequestId,
+    SnapshotMeta, Term, Ticket,
+};
+use raft_driver::apply_worker::ApplyWorker;
+use raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
+use raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
+use raft_storage::StateMachine;
+
+use crate::support::disks::Disks;
+use crate::support::entry;
+use crate::support::journal::{Journal, Reply};
+
+const NODE: NodeId = NodeId(1);
+/// Identifies the current run of the node's process.
+const INCARNATION: Incarnation = Incarnation(7);
+
+struct Fixture {
+    worker: ApplyWorker<Journal>,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture::with_upkeep(0)
+    }
+
+    /// A worker whose state machine has background work for this many idle runs.
+    fn with_upkeep(upkeep: u64) -> Fixture {
+        let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NODE]));
+        let mut stores = Disks::new(1, bootstrap).open();
+        stores.machine.upkeep = upkeep;
+        let worker = ApplyWorker::new(stores.machine, stores.snapshots, (NODE, INCARNATION));
+        Fixture { worker }
+    }
+
+    /// Runs the worker with these items. Returns the answers with their tickets.
+    fn run(&mut self, items: Vec<ApplyItem>) -> Vec<(u64, Result<Done<Reply>, RequestError>)> {
+        let mut out = Output::new();
+        let mut inbox = ApplyInbox { items: items.into() };
+        self.worker.run(&mut inbox, &mut out).expect("the disk works");
+        let tickets: Vec<u64> = out.answered.iter().map(|ticket| ticket.0).collect();
+        let calls: Vec<u64> = out.outgoing.answers.iter().map(|answer| answer.call.0).collect();
+        assert_eq!(tickets, calls, "each answer is reported to the Raft worker");
+        out.outgoing.answers.into_iter().map(|answer| (answer.call.0, answer.result)).collect()
+    }
+}
+
+/// The client of the request with this ticket. Its call has the same number here.
+fn waiter(ticket: u64) -> Waiter {
+    Waiter { ticket: Ticket(ticket), call: CallId(ticket) }
+}
+
+/// A client waits until the entry of its write, which has this position, is applied.
+fn await_position(ticket: u64, term: u64, index: u64) -> ApplyItem {
+    ApplyItem::AwaitPosition { position: Position::new(term, index), waiter: waiter(ticket) }
+}
+
+/// A client waits until this index is applied, and then reads.
+fn await_read(ticket: u64, index: u64) -> ApplyItem {
+    ApplyItem::AwaitRead { index: Index(index), waiter: waiter(ticket) }
+}
+
+fn written(term: u64, index: u64, text: &str) -> Result<Done<Reply>, RequestError> {
+    let reply = Reply { text: text.to_owned() };
+    Ok(Done::Written { position: Position::new(term, index), reply })
+}
+
+/// The answer if another entry has replaced that of the write.
+const REPLACED: Result<Done<Reply>, RequestError> = Err(RequestError::NotDone(NotDone::Replaced));
+
+#[test]
+fn a_write_is_answered_when_its_entry_is_applied() {
+    let mut fixture = Fixture::new();
+    let waits = await_position(5, 1, 2);
+    let entries = vec![entry(1, 1, "a"), entry(1, 2, "b")];
+    assert_eq!(fixture.run(vec![waits, ApplyItem::Entries(entries)]), [(5, written(1, 2, "b"))]);
+}
+
+#[test]
+fn a_write_is_not_done_if_a_newer_term_is_applied() {
+    let mut fixture = Fixture::new();
+    let waits = vec![
+        await_position(1, 2, 1),
+        await_position(2, 2, 5),
+        await_position(3, 3, 2),
+        ApplyItem::Entries(vec![entry(3, 1, "x")]),
+    ];
+    // An entry of term 3 is applied, so no entry of term 2 can follow.
+    assert_eq!(fixture.run(waits), [(1, REPLACED), (2, REPLACED)]);
+    let entries = ApplyItem::Entries(vec![entry(3, 2, "y")]);
+    assert_eq!(fixture.run(vec![entries]), [(3, written(3, 2, "y"))]);
+}
+
+#[test]
+fn a_write_is_not_done_if_its_index_has_an_entry_of_an_older_term() {
+    // This node was the leader of term 4. A later leader has committed an entry of term 3 at
+    // the same index.
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(3, 1, "a")])]), []);
+    let waits = await_position(1, 4, 2);
+    let entries = ApplyItem::Entries(vec![entry(3, 2, "b")]);
+    assert_eq!(fixture.run(vec![waits, entries]), [(1, REPLACED)]);
+}
+
+#[test]
+fn waiting_batches_are_applied_together() {
+    let mut fixture = Fixture::new();
+    let one = ApplyItem::Entries(vec![entry(1, 1, "a")]);
+    let waits = await_position(1, 1, 3);
+    let two = ApplyItem::Entries(vec![entry(1, 2, "b"), entry(1, 3, "c")]);
+    let mut out = Output::new();
+    let mut inbox = ApplyInbox { items: vec![one, waits, two].into() };
+    fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+    assert_eq!(out.completions, [Event::Applied(Index(3))]);
+    assert_eq!(out.outgoing.answers.len(), 1);
+    assert_eq!(fixture.worker.machine().texts().len(), 3);
+}
+
+#[test]
+fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
+    let mut fixture = Fixture::new();
+    let own = RequestId { node: NODE, incarnation: INCARNATION, counter: 4 };
+    let forwarded = |index, request| Entry { request: Some(request), ..entry(1, index, "f") };
+    let earlier_start = RequestId { incarnation: Incarnation(6), ..own };
+    let other_node = RequestId { node: NodeId(2), ..own };
+    let items = vec![
+        ApplyItem::AwaitForwarded(waiter(4), Term(1)),
+        ApplyItem::Entries(vec![forwarded(1, earlier_start), forwarded(2, other_node)]),
+    ];
+    assert_eq!(fixture.run(items), [], "ids of other nodes and earlier incarnations do not match");
+    let answers = fixture.run(vec![ApplyItem::Entries(vec![forwarded(3, own)])]);
+    assert_eq!(answers, [(4, written(1, 3, "f"))]);
+    assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(2, 4, "x")])]), []);
+}
+
+#[test]
+fn a_forwarded_write_is_not_done_once_an_entry_of_a_later_term_is_applied() {
+    let mut fixture = Fixture::new();
+    let items = vec![
+        ApplyItem::AwaitForwarded(waiter(1), Term(1)),
+        ApplyItem::AwaitForwarded(waiter(2), Term(2)),
+        ApplyItem::Entries(vec![entry(1, 1, "a")]),
+    ];
+    assert_eq!(fixture.run(items), []);
+    assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(2, 2, "b")])]), [(1, REPLACED)]);
+}
+
+#[test]
+fn a_rejected_forwarded_write_is_not_done() {
+    let mut fixture = Fixture::new();
+    let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
+    let reason = Rejection::NotLeader;
+    let answers =
+        fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
+    assert_eq!(answers, [(1, Err(RequestError::NotDone(NotDone::Rejected(reason))))]);
+}
+
+#[test]
+fn reads_wait_until_their_index_is_applied() {
+    let mut fixture = Fixture::new();
+    let (late, early) = (await_read(1, 2), await_read(2, 0));
+    assert_eq!(fixture.run(vec![late, early]), [(2, Ok(Done::Readable(Index(0))))]);
+    let entries = ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")]);
+    assert_eq!(fixture.run(vec![entries]), [(1, Ok(Done::Readable(Index(2))))]);
+}
+
+#[test]
+fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
+    let mut fixture = Fixture::new();
+    let items = vec![
+        await_position(1, 1, 1),
+        await_read(2, 1),
+        ApplyItem::AwaitForwarded(waiter(3), Term(1)),
+        ApplyItem::Expired(Ticket(1)),
+        ApplyItem::Expired(Ticket(2)),
+        ApplyItem::Expired(Ticket(3)),
+        // No request waits with ticket 4.
+        ApplyItem::Expired(Ticket(4)),
+    ];
+    let unknown = Err(RequestError::Unknown(Unknown::TimedOut));
+    let not_done = Err(RequestError::NotDone(NotDone::TimedOut));
+    assert_eq!(fixture.run(items), [(1, unknown.clone()), (2, not_done), (3, unknown)]);
+}
+
+#[test]
+fn a_stop_answers_all_waiting_clients() {
+    let mut fixture = Fixture::new();
+    let proposed = await_position(1, 1, 1);
+    assert_eq!(fixture.run(vec![proposed]), []);
+    let mut inbox = ApplyInbox::default();
+    inbox.items.push_back(await_read(2, 1));
+    let mut out = Output::new();
+    fixture.worker.abandon(&mut inbox, &mut out);
+    let results: Vec<_> = out.outgoing.answers.into_iter().map(|answer| answer.result).collect();
+    let unknown = Err(RequestError::Unknown(Unknown::Stopping));
+    assert_eq!(results, [unknown, Err(RequestError::NotDone(NotDone::Stopping))]);
+}
+
+/// A flush makes the applied state durable. Here the request to flush arrives before two entries.
+/// The worker then reports how far the log may be purged.
+#[test]
+fn a_flush_includes_the_entries_that_wait_with_it() {
+    let mut fixture = Fixture::new();
+    let mut inbox = ApplyInbox::default();
+    inbox.items.push_back(ApplyItem::Flush);
+    inbox.items.push_back(ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")]));
+    let mut out = Output::new();
+    fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+    let bound = PurgeBound { durable: Index(2), ..PurgeBound::default() };
+    assert_eq!(out.purge_bounds, [bound]);
+    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(2));
+}
+
+#[test]
+fn after_a_flush_no_entry_must_be_applied_again() {
+    let mut fixture = Fixture::new();
+    fixture.run(vec![ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")])]);
+    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(0));
+    fixture.worker.flush().expect("the disk works");
+    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(2));
+}
+
+#[test]
+fn a_written_snapshot_flushes_the_state_only_if_needed() {
+    let mut fixture = Fixture::new();
+    let position = Position::new(1, 2);
+    let written = SnapshotMeta { position, membership: Membership::of_voters([NODE]) };
+    let bound = PurgeBound { durable: Index(2), snapshot: Index(2) };
+    // The first time, the state at entry 2 is not durable, so it is flushed. The second time it is
+    // durable, so there is no flush, which would include entry 3.
+    for entries in [vec![entry(1, 1, "a"), entry(1, 2, "b")], vec![entry(1, 3, "c")]] {
+        fixture.run(vec![ApplyItem::Entries(entries)]);
+        let mut inbox = ApplyInbox::default();
+        inbox.items.push_back(ApplyItem::SnapshotWritten(written.clone()));
+        let mut out = Output::new();
+        fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+        assert_eq!(out.purge_bounds, [bound]);
+    }
+}
+
+#[test]
+fn an_idle_worker_does_the_upkeep_of_the_state_machine() {
+    let mut fixture = Fixture::with_upkeep(3);
+    let mut waiting = ApplyInbox::default();
+    waiting.items.push_back(ApplyItem::Entries(vec![entry(1, 1, "a")]));
+    assert!(!fixture.worker.has_idle_work(&waiting), "entries come first");
+
+    let none = ApplyInbox::default();
+    for left in [2, 1, 0] {
+        assert!(fixture.worker.has_idle_work(&none), "there may be upkeep");
+        fixture.worker.idle().expect("the disk works");
+        assert_eq!(fixture.worker.machine().upkeep, left);
+    }
+    assert!(!fixture.worker.has_idle_work(&none), "all is done");
+    fixture.worker.run(&mut waiting, &mut Output::new()).expect("the disk works");
+    assert!(fixture.worker.has_idle_work(&none), "new entries may need upkeep");
+}

@@ -1,0 +1,80 @@
+//! Tests of `force_new_cluster`: after the loss of the majority, one member becomes a cluster
+//! of one.
+
+use raft_core::{
+    Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
+    Term, Time,
+};
+use raft_driver::request::{Answer, CallId, Done, RequestBody};
+use raft_driver::{Driver, DriverConfig, OpenError};
+use raft_storage::{LogWrite, StateMachine};
+
+use crate::support::disks::Disks;
+use crate::support::journal::{Journal, command};
+use crate::support::{entry, run_until_idle};
+
+const OWN: NodeId = NodeId(1);
+
+/// The disks of one of three members. It has seven entries, and knows that the first five are
+/// committed.
+fn survivor() -> Disks {
+    let initial_members = Membership::of_voters([1, 2, 3].map(NodeId));
+    let disks = Disks::new(1, SnapshotMeta::bootstrap(initial_members));
+    let mut stores = disks.open();
+    let hard_state = HardState { term: Term(2), vote: Some(NodeId(3)) };
+    let entries: Vec<Entry> = (1..=7).map(|index| entry(2, index, "x")).collect();
+    let written = [LogWrite::HardState(hard_state), LogWrite::Append(entries.clone())];
+    stores.log.write(&written).expect("the disk works");
+    stores.machine.apply(&entries[..5], &|_| true, &mut Vec::new()).expect("the disk works");
+    stores.machine.flush().expect("the disk works");
+    disks
+}
+
+fn open(disks: &Disks, force_new_cluster: bool) -> Result<Driver<Journal>, OpenError> {
+    let config = DriverConfig::new(Config::new(OWN, Incarnation(1)));
+    let config = DriverConfig { force_new_cluster, ..config };
+    Driver::open(&config, disks.open(), Time(0)).map(|(driver, _)| driver)
+}
+
+#[test]
+fn the_member_leads_and_keeps_all_entries_of_its_log() {
+    let mut disks = survivor();
+    // The node crashes directly after the first start, and then starts without the flag.
+    for force in [true, false] {
+        let mut driver = open(&disks, force).expect("it starts");
+        assert_eq!(driver.status().last, Position::new(3, 8), "one entry was appended");
+        if force {
+            drop(driver);
+            disks.restart();
+            continue;
+        }
+        run_until_idle(&mut driver);
+        let status = driver.status();
+        assert_eq!(status.role, RoleName::Leader);
+        assert_eq!(status.membership.to_string(), "voters=n1 removed=n2,n3");
+        assert_eq!(driver.machine().texts().len(), 7);
+
+        let write = RequestBody::Write { format: 1, payload: command("y") };
+        driver.submit(CallId(1), Time::NEVER, write).expect("there is room");
+        run_until_idle(&mut driver);
+        let answers = driver.take_outgoing().answers;
+        let [Answer { call: CallId(1), result: Ok(Done::Written { .. }) }] = &answers[..] else {
+            panic!("it is not done: {answers:?}");
+        };
+    }
+}
+
+#[test]
+fn a_second_start_with_the_flag_appends_nothing() {
+    let disks = survivor();
+    let last = open(&disks, true).expect("it starts").status().last;
+    assert_eq!(open(&disks, true).expect("it starts").status().last, last);
+}
+
+#[test]
+fn a_node_without_a_membership_cannot_become_a_cluster() {
+    let disks = Disks::new(1, SnapshotMeta::default());
+    let rejected = open(&disks, true).err().expect("it has not joined yet");
+    assert!(matches!(rejected, OpenError::NotAMember(OWN)), "{rejected}");
+    open(&disks, false).expect("it waits for a leader");
+}

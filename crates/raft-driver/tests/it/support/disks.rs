@@ -1,0 +1,149 @@
+//! The simulated disks of a node, which keep their contents over restarts.
+
+use std::sync::{Arc, Mutex};
+
+use raft_core::{Entry, Index, SnapshotMeta};
+use raft_driver::recovery::Stores;
+use raft_storage::files::{Files, Outage, SimFiles};
+use raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::{
+    LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError,
+};
+
+use super::journal::{Journal, SPACES};
+
+/// The disks of one node.
+pub struct Disks {
+    pub log: MemoryLogDisk,
+    pub state: MemoryDisk,
+    pub snapshots: SimFiles,
+    /// The size of each group that the log has written, over all restarts.
+    pub groups: Groups,
+    /// Counts other calls of the log, over all restarts.
+    pub counters: Arc<Mutex<LogCounters>>,
+    bootstrap: SnapshotMeta,
+}
+
+/// The number of writes in each group.
+pub type Groups = Arc<Mutex<Vec<usize>>>;
+
+/// Calls of a log and its reader.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct LogCounters {
+    pub idle_calls: u64,
+    /// The last commit index that the log got.
+    pub committed: Index,
+    /// Bytes of the entries that were read.
+    pub read_bytes: u64,
+}
+
+impl Disks {
+    pub fn new(seed: u64, bootstrap: SnapshotMeta) -> Disks {
+        Disks {
+            log: MemoryLogDisk::new(),
+            state: MemoryDisk::with_seed(seed),
+            snapshots: SimFiles::new(seed),
+            groups: Groups::default(),
+            counters: Default::default(),
+            bootstrap,
+        }
+    }
+
+    /// Opens all stores.
+    pub fn open(&self) -> Stores<Journal> {
+        let log = self.open_log();
+        let state = MemoryState::open(&self.state, &SPACES).expect("the state opens");
+        let machine = Journal::open(Arc::new(state), self.bootstrap.clone());
+        Stores { log, machine, snapshots: self.open_snapshots() }
+    }
+
+    pub fn open_log(&self) -> Box<dyn LogStore> {
+        let inner = MemoryLog::open(&self.log, self.bootstrap.clone());
+        Box::new(CountedLog { inner, groups: self.groups.clone(), counters: self.counters.clone() })
+    }
+
+    pub fn open_snapshots(&self) -> Arc<dyn SnapshotStore> {
+        let files = Arc::new(self.snapshots.clone());
+        Arc::new(FileSnapshots::open(files).expect("the snapshots open"))
+    }
+
+    /// Damages all snapshots that the node has written itself.
+    pub fn damage_snapshots(&self) {
+        let files = &self.snapshots;
+        let own = files.list("").expect("the disk works");
+        for directory in own.iter().filter(|name| name.starts_with("own-")) {
+            for file in files.list(directory).expect("the disk works") {
+                let path = format!("{directory}/{file}");
+                let first = files.contents(&path).expect("the disk works")[0];
+                files.damage(&path, 0, &[!first]).expect("the disk works");
+            }
+        }
+    }
+
+    /// Simulates a loss of power: data that was not synced is lost.
+    pub fn restart(&mut self) {
+        self.log.restart();
+        self.state.restart();
+        self.snapshots = self.snapshots.restart(Outage::PowerLoss);
+    }
+}
+
+/// Writes a new snapshot of the state machine.
+pub fn take_snapshot(machine: &mut Journal, store: &dyn SnapshotStore) -> SnapshotMeta {
+    let mut sink = store.create().expect("the disk works");
+    let job = machine.prepare_snapshot().expect("the disk works");
+    let meta = job.run(sink.as_mut()).expect("the disk works");
+    sink.finish(meta.clone()).expect("the disk works");
+    meta
+}
+
+/// A log that counts its calls.
+struct CountedLog {
+    inner: MemoryLog,
+    groups: Groups,
+    counters: Arc<Mutex<LogCounters>>,
+}
+
+impl LogStore for CountedLog {
+    fn recovered(&self) -> &RecoveredLog {
+        self.inner.recovered()
+    }
+
+    fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError> {
+        self.groups.lock().expect("no thread panicked").push(group.len());
+        self.inner.write(group)
+    }
+
+    fn idle(&mut self) -> Result<(), StorageError> {
+        self.counters.lock().expect("no thread panicked").idle_calls += 1;
+        self.inner.idle()
+    }
+
+    fn note_committed(&mut self, index: Index) -> Result<(), StorageError> {
+        self.counters.lock().expect("no thread panicked").committed = index;
+        self.inner.note_committed(index)
+    }
+
+    fn reader(&self) -> Arc<dyn LogReader> {
+        Arc::new(CountedReader { inner: self.inner.reader(), counters: self.counters.clone() })
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.inner.size_bytes()
+    }
+}
+
+struct CountedReader {
+    inner: Arc<dyn LogReader>,
+    counters: Arc<Mutex<LogCounters>>,
+}
+
+impl LogReader for CountedReader {
+    fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
+        let entries = self.inner.read(first, last, max_bytes)?;
+        let bytes = entries.iter().map(Entry::size).sum::<u64>();
+        self.counters.lock().expect("no thread panicked").read_bytes += bytes;
+        Ok(entries)
+    }
+}

@@ -1,0 +1,30 @@
+//! Shared code of the driver tests: a state machine, disks that survive restarts, and clusters.
+
+pub mod cluster;
+pub mod disks;
+pub mod journal;
+pub mod random;
+
+use raft_core::{Entry, EntryKind, Index, Term, Time};
+use raft_driver::{Driver, Worker};
+
+use self::journal::Journal;
+
+/// An entry with a command.
+pub fn entry(term: u64, index: u64, text: &str) -> Entry {
+    let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+    Entry { term, index, kind, format: 1, payload: journal::command(text), request: None }
+}
+
+/// Runs a worker that has work. Returns whether there was one.
+pub fn run_worker(driver: &mut Driver<Journal>) -> bool {
+    let ready = Worker::ALL.into_iter().find(|worker| driver.has_work(*worker, Time(0)));
+    let Some(worker) = ready else { return false };
+    driver.run(worker, Time(0)).expect("the disks work");
+    true
+}
+
+/// Runs the workers until none has work.
+pub fn run_until_idle(driver: &mut Driver<Journal>) {
+    while run_worker(driver) {}
+}
