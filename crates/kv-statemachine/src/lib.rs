@@ -53,6 +53,7 @@ mod measure;
 mod meta;
 pub mod model;
 mod mvcc;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 mod prefixes;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, Index, NodeId, SnapshotMeta};
+use raft_core::{Entry, EntryKind, Index, NodeId, SnapshotMeta, planted};
 use raft_storage::{
     Checkpoint, SnapshotJob, SnapshotSink, SnapshotSource, StateMachine, StateStore, StorageError,
     advance,
@@ -20,7 +20,6 @@ use crate::limits::MAX_REMOVED_BYTES;
 use crate::meta::{self, Applied, RemovalProgress};
 use crate::mvcc::overlay::{Overlay, RecentRows};
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, changes, mark_key};
-use crate::planted::has_planted_bug;
 use crate::request::{MemberAttributes, Operation};
 use crate::response::{CompactResponse, Reply, Response};
 use crate::txn::{self, ResponseReads, Writer};
@@ -51,8 +50,6 @@ pub struct KvStateMachine {
     recent: RecentRows,
     /// See [`KvStateMachine::set_removal_pace`].
     removal_pace: usize,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 impl KvStateMachine {
@@ -82,22 +79,7 @@ impl KvStateMachine {
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
         let recent = RecentRows::default();
-        Ok(KvStateMachine {
-            store,
-            applied,
-            current,
-            reader,
-            recent,
-            removal_pace,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
-        })
-    }
-
-    /// Behaves with this bug from now on.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, bug: Option<crate::Bug>) {
-        self.planted = bug;
+        Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace })
     }
 
     /// Sets how many changes each batch of entries examines, at least 1, to remove compacted
@@ -152,8 +134,9 @@ impl KvStateMachine {
     /// changes that the watch hub has not read yet, and those of the commit in progress.
     fn may_remove(&self, compact_revision: i64) -> bool {
         let read_through = self.reader.watch_hub().read_through();
-        compact_revision <= read_through.min(self.current.revision())
-            || has_planted_bug!(self, RemovesUnreadHistory)
+        let removable = read_through.min(self.current.revision());
+        planted!(RemovesUnreadHistory, let removable = i64::MAX);
+        compact_revision <= removable
     }
 
     /// Executes one command. The writer holds its changes until the next commit.
@@ -310,16 +293,12 @@ impl StateMachine for KvStateMachine {
             let reply = match entry.kind {
                 EntryKind::COMMAND => match codec::decode(entry)? {
                     Ok((caller, operation)) => {
-                        #[cfg(feature = "planted-bugs")]
-                        let caller = match self.planted {
-                            Some(bug) => bug.misread_caller(caller, &operation, &writer),
-                            None => caller,
-                        };
-                        #[cfg(feature = "planted-bugs")]
-                        let operation = match self.planted {
-                            Some(bug) => bug.misread(operation, entries.len(), entry, &writer),
-                            None => operation,
-                        };
+                        planted!(ChecksOnlyBeforeProposing, let caller = Caller::Node);
+                        planted!(ChecksOnlyOuterTxn, let caller = writer.trust(caller, &operation));
+                        planted!(AcceptsOldAuthRevision, let caller = caller.without_revision());
+                        planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
+                        planted!(ObeysExpiryOfEarlierTerm, let operation = operation.as_of(entry));
+                        planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
                         let reads = ResponseReads::new(is_awaited(entry));
                         Some(self.execute(&mut writer, &mut applied, &caller, operation, reads)?)
                     }

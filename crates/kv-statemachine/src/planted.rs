@@ -1,55 +1,31 @@
-//! Bugs that tests plant on purpose, to show that the cluster tests find them. They exist only with
-//! the feature `planted-bugs`, which no released binary has. Without it, `has_planted_bug!` is the
-//! constant `false`.
+//! The bugs that can be planted in this crate. Compiled only with the feature `planted-bugs`; see
+//! [`raft_core::plant`].
 
-#[cfg(feature = "planted-bugs")]
 use raft_core::Entry;
 
-#[cfg(feature = "planted-bugs")]
-use crate::{
-    auth::{Caller, needs_of_txn},
-    lease,
-    request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest},
-    txn::Writer,
-};
-
-/// Whether this value has the planted bug.
-#[cfg(feature = "planted-bugs")]
-macro_rules! has_planted_bug {
-    ($holder:expr, $bug:ident) => {
-        $holder.planted == Some($crate::Bug::$bug)
-    };
-}
-
-/// Always `false`.
-#[cfg(not(feature = "planted-bugs"))]
-macro_rules! has_planted_bug {
-    ($holder:expr, $bug:ident) => {
-        false
-    };
-}
-
-pub(crate) use has_planted_bug;
+use crate::auth::{Caller, needs_of_txn};
+use crate::lease;
+use crate::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest};
+use crate::txn::Writer;
 
 /// A replica that applies a batch of at least this many entries counts as late.
-#[cfg(feature = "planted-bugs")]
 const LATE_BATCH: usize = 20;
 
 /// A bug that a real replicated store had.
-#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Each replica decides by its own clock, when it applies a put, whether the put has expired.
     ExpiresByOwnClock,
-    /// A lease expires although a later leader has begun its TTL again.
+    /// A lease expires although a later leader has restarted its TTL.
     ObeysExpiryOfEarlierTerm,
     /// A lease expires because an earlier one with the same id has expired.
     ObeysExpiryOfEarlierGrant,
-    /// A leader renews a lease without asking the other nodes whether it still leads.
+    /// A leader renews a lease without asking the other nodes whether it still leads. The
+    /// check is up to the caller, so this bug is planted in the simulator's node.
     RenewsUnconfirmed,
     /// A leader renews a lease after it has proposed its expiry.
     RenewsExpiredLease,
-    /// A watcher that has read a piece of the history gets only new changes from then on, although
+    /// A watcher that has read a batch of the history gets only new changes from then on, although
     /// there are changes in between.
     JoinsTooEarly,
     /// Compacted changes are removed although watchers have yet to get them.
@@ -67,7 +43,6 @@ pub enum Bug {
     AcceptsOldAuthRevision,
 }
 
-#[cfg(feature = "planted-bugs")]
 impl Bug {
     /// All bugs, in the order of the table in docs/known-failures.md.
     pub const ALL: &[Bug] = &[
@@ -120,62 +95,64 @@ impl Bug {
             Bug::AcceptsOldAuthRevision => 58,
         }
     }
+}
 
-    /// The caller whose permissions this replica checks instead of the one in an entry.
-    pub(crate) fn misread_caller(
-        self,
-        caller: Caller,
-        operation: &Operation,
-        writer: &Writer,
-    ) -> Caller {
-        match (self, caller, operation) {
-            (Bug::ChecksOnlyBeforeProposing, ..) => Caller::Node,
-            (Bug::ChecksOnlyOuterTxn, caller, Operation::Txn(txn)) => {
-                let mut outer = txn.clone();
-                for steps in [&mut outer.success, &mut outer.failure] {
-                    steps.retain(|step| !matches!(step, RequestOp::Txn(_)));
-                }
-                let checked =
-                    writer.auth.authorize(&writer.overlay, &caller, &needs_of_txn(&outer));
-                checked.map_or(caller, |()| Caller::Node)
-            }
-            (Bug::AcceptsOldAuthRevision, Caller::User { name, .. }, _) => {
-                Caller::User { name, auth_revision: None }
-            }
-            (_, caller, _) => caller,
+impl Caller {
+    /// [`Bug::AcceptsOldAuthRevision`]: forgets the auth revision at which the user logged in.
+    pub(crate) fn without_revision(self) -> Caller {
+        match self {
+            Caller::User { name, .. } => Caller::User { name, auth_revision: None },
+            other => other,
+        }
+    }
+}
+
+impl Operation {
+    /// [`Bug::ExpiresByOwnClock`]: a large batch means that the replica is late, so by its own
+    /// clock a put has expired. On other replicas it has not.
+    pub(crate) fn expired_in(self, batch: &[Entry]) -> Operation {
+        match self {
+            Operation::Put(_) if batch.len() >= LATE_BATCH => Operation::Txn(TxnRequest::default()),
+            other => other,
         }
     }
 
-    /// The operation that this replica applies instead of the one in an entry.
-    pub(crate) fn misread(
-        self,
-        operation: Operation,
-        batch_entries: usize,
-        entry: &Entry,
-        writer: &Writer,
-    ) -> Operation {
-        match (self, operation) {
-            // A large batch means that the replica is late, so its own clock would say that the put
-            // has expired. On other replicas it has not.
-            (Bug::ExpiresByOwnClock, Operation::Put(_)) if batch_entries >= LATE_BATCH => {
-                Operation::Txn(TxnRequest::default())
-            }
-            (Bug::ObeysExpiryOfEarlierTerm, Operation::LeaseTime(request)) => {
+    /// [`Bug::ObeysExpiryOfEarlierTerm`]: treats an expiry as if it was decided in the entry's term.
+    pub(crate) fn as_of(self, entry: &Entry) -> Operation {
+        match self {
+            Operation::LeaseTime(request) => {
                 Operation::LeaseTime(LeaseTimeRequest { term: entry.term, ..request })
             }
-            (
-                Bug::ObeysExpiryOfEarlierGrant,
-                Operation::LeaseTime(LeaseTimeRequest {
-                    term,
-                    event: LeaseTimeEvent::Expired { lease, renewed_at },
-                }),
-            ) => {
-                let found = lease::find(&writer.overlay, lease).ok().flatten();
-                let renewed_at = found.map_or(renewed_at, |lease| lease.renewed_at);
-                let event = LeaseTimeEvent::Expired { lease, renewed_at };
-                Operation::LeaseTime(LeaseTimeRequest { term, event })
-            }
-            (_, operation) => operation,
+            other => other,
         }
+    }
+}
+
+impl Writer {
+    /// [`Bug::ChecksOnlyOuterTxn`]: gives the caller all permissions if it may run the transaction
+    /// without its nested transactions.
+    pub(crate) fn trust(&self, caller: Caller, operation: &Operation) -> Caller {
+        let Operation::Txn(txn) = operation else { return caller };
+        let mut outer = txn.clone();
+        for steps in [&mut outer.success, &mut outer.failure] {
+            steps.retain(|step| !matches!(step, RequestOp::Txn(_)));
+        }
+        let checked = self.auth.authorize(&self.overlay, &caller, &needs_of_txn(&outer));
+        checked.map_or(caller, |()| Caller::Node)
+    }
+
+    /// [`Bug::ObeysExpiryOfEarlierGrant`]: points an expiry at the current grant of its lease id.
+    pub(crate) fn regrant(&self, operation: Operation) -> Operation {
+        let Operation::LeaseTime(LeaseTimeRequest {
+            term,
+            event: LeaseTimeEvent::Expired { lease, renewed_at },
+        }) = operation
+        else {
+            return operation;
+        };
+        let found = lease::find(&self.overlay, lease).ok().flatten();
+        let renewed_at = found.map_or(renewed_at, |lease| lease.renewed_at);
+        let event = LeaseTimeEvent::Expired { lease, renewed_at };
+        Operation::LeaseTime(LeaseTimeRequest { term, event })
     }
 }

@@ -20,6 +20,7 @@
 //! Start reading at [`Raft::step`] in `raft.rs`.
 
 mod apply;
+mod bug_switch;
 mod config;
 mod effect;
 mod election;
@@ -41,6 +42,8 @@ mod snapshot;
 mod status;
 mod types;
 
+#[cfg(feature = "planted-bugs")]
+pub use bug_switch::{PlantGuard, is_planted, plant};
 pub use config::{Config, InvalidConfig, Limits};
 pub use effect::{
     Effect, Effects, Ignored, Rejection, Reply, RoleName, StepDownReason, StopReason, Write,

@@ -1,5 +1,9 @@
-//! Bugs that are planted on purpose, to show that the tests of whole clusters find them. They exist
-//! only with the feature `planted-bugs`, which no released program has.
+//! The bugs that can be planted in this crate. Compiled only with the feature `planted-bugs`; see
+//! [`raft_core::plant`].
+
+use std::sync::Arc;
+
+use crate::memory::state::{Durable, Spaces};
 
 /// A storage bug that a real system had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -28,6 +32,16 @@ impl Bug {
         match self {
             Bug::SkipsSync => 23,
             Bug::FlushesByParts => 41,
+        }
+    }
+}
+
+impl Durable {
+    /// [`Bug::FlushesByParts`]: makes only the first keyspace of a state durable.
+    pub(crate) fn flush_first_keyspace(&mut self, state: &Spaces, commits: u64) {
+        match &mut self.state {
+            Some(durable) => Arc::make_mut(&mut durable.maps)[0] = state.maps[0].clone(),
+            None => self.flush(state, commits),
         }
     }
 }

@@ -29,12 +29,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_core::{Index, Term, Time};
+use raft_core::{Index, Term, Time, planted};
 use raft_storage::StorageError;
 
 use crate::alarm::AlarmKind;
 use crate::lease::{self, Lease};
-use crate::planted::has_planted_bug;
 use crate::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::view::KvView;
 
@@ -95,8 +94,6 @@ pub struct LeaseKeeper {
     timing: LeaseTiming,
     /// `None` while this node does not lead.
     leading: Option<Leading>,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 /// The deadlines of one term.
@@ -159,24 +156,7 @@ pub enum LeaseAnswer {
 impl LeaseKeeper {
     /// A keeper for a node that does not lead.
     pub fn new(timing: LeaseTiming) -> LeaseKeeper {
-        LeaseKeeper {
-            timing,
-            leading: None,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
-        }
-    }
-
-    /// Behaves with this bug from now on.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, bug: Option<crate::Bug>) {
-        self.planted = bug;
-    }
-
-    /// Whether the caller must confirm that this node still leads before it renews a lease: step 2
-    /// of the [renewals](self#renewals). Only a planted bug leaves that out.
-    pub fn confirms_renewals(&self) -> bool {
-        !has_planted_bug!(self, RenewsUnconfirmed)
+        LeaseKeeper { timing, leading: None }
     }
 
     /// The operations to propose now: leases that have expired, and ticks of the replicated clock.
@@ -275,7 +255,6 @@ impl LeaseKeeper {
         if leads != Some(call.term) || !self.is_in_time(now, call) {
             return Ok(LeaseAnswer::Retry);
         }
-        let renews_expired = has_planted_bug!(self, RenewsExpiredLease);
         let leading = self.leading.as_mut().filter(|leading| leading.term == call.term);
         // The deadlines of a term begin at the first run in it.
         let Some(leading) = leading else { return Ok(LeaseAnswer::Retry) };
@@ -284,7 +263,9 @@ impl LeaseKeeper {
         }
         let Some(lease) = view.lease(id)? else { return Ok(LeaseAnswer::NotFound) };
         let deadline = leading.deadline_of(&lease, now);
-        if deadline.is_expiring && !renews_expired {
+        let is_expiring = deadline.is_expiring;
+        planted!(RenewsExpiredLease, let is_expiring = false);
+        if is_expiring {
             return Ok(LeaseAnswer::Retry);
         }
         // The remaining time is always less than the TTL. So clients see the same whole seconds as

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
+use raft_core::planted;
 use raft_storage::{Mutation, StorageError};
 
 use super::queue::{Queue, lock};
@@ -15,7 +16,6 @@ use super::{
 use crate::error::KvError;
 use crate::limits::MAX_WATCHER_BYTES;
 use crate::mvcc::rows::{LATEST, Version};
-use crate::planted::has_planted_bug;
 use crate::view::{KvReader, KvView};
 
 /// The value of [`WatchHub::read_through`] if there are no up-to-date watchers.
@@ -240,7 +240,7 @@ impl WatchHub {
     /// before its start, or again those that the watcher has read from the history.
     pub(super) fn first_progress(&self, watcher: &Watcher) -> i64 {
         let read = watcher.next() - 1;
-        let read = if has_planted_bug!(self.config(), ProgressGoesBack) { 0 } else { read };
+        planted!(ProgressGoesBack, let read = 0);
         watcher.request.start_revision.max(read)
     }
 

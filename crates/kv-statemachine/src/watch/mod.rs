@@ -64,9 +64,6 @@ pub struct WatchConfig {
     pub history_changes: usize,
     /// How many bytes of events may wait in the queue of one stream. One revision may exceed it.
     pub queue_bytes: usize,
-    /// A bug that is planted in the watches, to test that the simulator finds it.
-    #[cfg(feature = "planted-bugs")]
-    pub planted: Option<crate::Bug>,
 }
 
 impl Default for WatchConfig {
@@ -76,8 +73,6 @@ impl Default for WatchConfig {
             live_revision: 10_000,
             history_changes: 10_000,
             queue_bytes: MAX_WATCH_QUEUE_BYTES,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
     }
 }

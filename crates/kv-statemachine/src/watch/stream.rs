@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
+use raft_core::planted;
 use raft_storage::StorageError;
 
 use super::queue::{Queue, Queued};
@@ -17,7 +18,6 @@ use super::{
 };
 use crate::error::KvError;
 use crate::limits::MAX_QUEUED_WATCH_BYTES;
-use crate::planted::has_planted_bug;
 use crate::request::KeyRange;
 use crate::view::{KvReader, KvView};
 
@@ -171,8 +171,8 @@ impl WatchStream {
         // the queue before the notification.
         let up_to_date = hub.lock();
         let mut queued = self.queue.lock();
-        let is_behind =
-            queued.is_behind(watcher) && !has_planted_bug!(hub.config(), ProgressBeforeEvents);
+        let is_behind = queued.is_behind(watcher);
+        planted!(ProgressBeforeEvents, let is_behind = false);
         if !is_behind && hub.first_progress(watcher) <= up_to_date.through {
             let (watcher_id, revision) = (Some(id), up_to_date.through);
             let update = WatchUpdate::Progress { watcher: watcher_id, revision };
@@ -188,8 +188,8 @@ impl WatchStream {
         let mut up_to_date = hub.lock();
         let revision = up_to_date.through;
         let mut queued = self.queue.lock();
-        let are_behind =
-            !queued.behind.is_empty() && !has_planted_bug!(hub.config(), ProgressBeforeEvents);
+        let are_behind = !queued.behind.is_empty();
+        planted!(ProgressBeforeEvents, let are_behind = false);
         if !are_behind && self.progress_from <= revision {
             let watchers = self.watchers.values();
             let needed = watchers.map(|entry| hub.first_progress(&entry.watcher)).max();
@@ -351,8 +351,8 @@ impl HistoryReader {
         let mut up_to_date = hub.lock_to_add(&self.reader);
         let mut queued = self.queue.lock();
         for watcher in behind {
-            let has_all = watcher.next() > up_to_date.through
-                || has_planted_bug!(hub.config(), JoinsTooEarly);
+            let has_all = watcher.next() > up_to_date.through;
+            planted!(JoinsTooEarly, let has_all = true);
             if has_all && queued.is_behind(watcher) {
                 self.queue.remove_behind(&mut queued, watcher);
                 up_to_date.watchers.insert(Arc::clone(watcher));

@@ -12,7 +12,7 @@
 
 pub(crate) mod dump;
 mod log;
-mod state;
+pub(crate) mod state;
 
 pub use log::{MemoryLog, MemoryLogDisk};
 pub use state::{MemoryDisk, MemoryState};

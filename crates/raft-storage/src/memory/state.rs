@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raft_core::planted;
 use rpds::RedBlackTreeMapSync;
 
 use super::dump;
@@ -193,9 +194,9 @@ pub struct MemoryDisk {
 }
 
 #[derive(Default)]
-pub(super) struct Durable {
+pub(crate) struct Durable {
     /// `None` before the first flush.
-    pub(super) state: Option<Spaces>,
+    pub(crate) state: Option<Spaces>,
     /// How many commits of the open store the state includes.
     pub(super) commits: u64,
     /// Set by [`StateStore::install`], cleared by [`StateStore::finish_install`].
@@ -203,8 +204,6 @@ pub(super) struct Durable {
     /// The incarnation of the store that may write.
     pub(super) incarnation: u64,
     random: Option<Random>,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 impl MemoryDisk {
@@ -220,12 +219,6 @@ impl MemoryDisk {
         MemoryDisk { durable: Arc::new(Mutex::new(durable)) }
     }
 
-    /// Plants a bug.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&self, bug: Option<crate::Bug>) {
-        self.lock().planted = bug;
-    }
-
     /// Ends the process of the open store. It can no longer write, and what it did not flush is
     /// lost.
     pub fn restart(&self) {
@@ -239,7 +232,7 @@ impl MemoryDisk {
 
 impl Durable {
     /// Makes a state durable, unless a later state is already durable.
-    pub(super) fn flush(&mut self, state: &Spaces, commits: u64) {
+    pub(crate) fn flush(&mut self, state: &Spaces, commits: u64) {
         if self.state.is_none() || commits > self.commits {
             self.state = Some(state.clone());
             self.commits = commits;
@@ -248,13 +241,7 @@ impl Durable {
 
     /// Makes a state durable although nobody called [`Durable::flush`], as a real disk may do.
     pub(super) fn flush_early(&mut self, state: &Spaces, commits: u64) {
-        #[cfg(feature = "planted-bugs")]
-        if self.planted == Some(crate::Bug::FlushesByParts)
-            && let Some(durable) = &mut self.state
-        {
-            durable.take_first_space_of(state);
-            return;
-        }
+        planted!(FlushesByParts, return self.flush_first_keyspace(state, commits));
         self.flush(state, commits);
     }
 
@@ -269,8 +256,8 @@ type Map = RedBlackTreeMapSync<Bytes, Bytes>;
 /// All spaces of a state, each a persistent map. A clone is cheap and does not change. A change
 /// costs the logarithm of the number of keys.
 #[derive(Clone)]
-pub(super) struct Spaces {
-    maps: Arc<Vec<Map>>,
+pub(crate) struct Spaces {
+    pub(crate) maps: Arc<Vec<Map>>,
     bytes: u64,
 }
 
@@ -311,13 +298,6 @@ impl Spaces {
                 }
             }
         }
-    }
-
-    /// Replaces only the first space by that of another state: the bug
-    /// [`FlushesByParts`](crate::Bug::FlushesByParts).
-    #[cfg(feature = "planted-bugs")]
-    pub(super) fn take_first_space_of(&mut self, other: &Spaces) {
-        Arc::make_mut(&mut self.maps)[0] = other.maps[0].clone();
     }
 
     pub(super) fn value(&self, space: Keyspace, key: &[u8]) -> Option<Bytes> {

@@ -48,7 +48,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta};
+use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
 use self::frame::{
     FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, SECTOR, WritePart, split_into_frames,
@@ -80,9 +80,6 @@ pub struct SegmentsConfig {
     pub segment_bytes: u64,
     /// The position after which a new log begins. An existing log ignores it.
     pub bootstrap: SnapshotMeta,
-    /// A bug to plant, for tests.
-    #[cfg(feature = "planted-bugs")]
-    pub planted: Option<crate::Bug>,
 }
 
 impl SegmentsConfig {
@@ -92,15 +89,7 @@ impl SegmentsConfig {
     /// A configuration with the default segment length.
     pub fn new(node: NodeId, cluster: u64, seed: u64, bootstrap: SnapshotMeta) -> SegmentsConfig {
         let segment_bytes = SegmentsConfig::SEGMENT_BYTES;
-        SegmentsConfig {
-            node,
-            cluster,
-            seed,
-            segment_bytes,
-            bootstrap,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
-        }
+        SegmentsConfig { node, cluster, seed, segment_bytes, bootstrap }
     }
 }
 
@@ -128,8 +117,6 @@ pub struct SegmentLog {
     committed: Index,
     failed: bool,
     buffer: Vec<u8>,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 impl SegmentLog {
@@ -175,8 +162,6 @@ impl SegmentLog {
             committed,
             failed: false,
             buffer: Vec::new(),
-            #[cfg(feature = "planted-bugs")]
-            planted: config.planted,
         };
         store.remove_unused_segments()?;
         Ok(store)
@@ -236,11 +221,9 @@ impl SegmentLog {
         let header = FrameHeader { seq: self.chain.next_seq, ..self.marker_header() };
         let checksum = frame::finish(&mut bytes, &header);
         let active = self.active();
-        let failed = |operation, error| StorageError::io(operation, active.path.clone(), error);
-        active.file.write_at(self.end, &bytes).map_err(|error| failed("write", error))?;
-        if self.syncs() {
-            active.file.sync().map_err(|error| failed("sync", error))?;
-        }
+        let failed = |error| StorageError::io("write", active.path.clone(), error);
+        active.file.write_at(self.end, &bytes).map_err(failed)?;
+        self.sync_group()?;
         self.publish(parts);
         self.end += length;
         self.chain = Chain { next_seq: header.seq + 1, previous: checksum };
@@ -256,15 +239,11 @@ impl SegmentLog {
         self.progress.raise(&*self.files, Progress { synced, committed })
     }
 
-    /// Whether a group is synced before it is reported as durable. Only a planted bug prevents it.
-    #[cfg(not(feature = "planted-bugs"))]
-    fn syncs(&self) -> bool {
-        true
-    }
-
-    #[cfg(feature = "planted-bugs")]
-    fn syncs(&self) -> bool {
-        self.planted != Some(crate::Bug::SkipsSync)
+    /// Syncs the group that was just written, so that it can be reported as durable.
+    fn sync_group(&self) -> Result<(), StorageError> {
+        planted!(SkipsSync, return Ok(()));
+        let active = self.active();
+        active.file.sync().map_err(|error| StorageError::io("sync", active.path.clone(), error))
     }
 
     fn write_marker(&mut self) -> Result<(), StorageError> {

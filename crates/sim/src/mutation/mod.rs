@@ -85,22 +85,6 @@ impl Mutation {
             _ => None,
         }
     }
-
-    /// The bug, if it is in the storage.
-    pub fn in_storage(&self) -> Option<raft_storage::Bug> {
-        match self.bug {
-            Bug::Storage(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    /// The bug, if it is in the store.
-    pub fn in_store(&self) -> Option<kv_statemachine::Bug> {
-        match self.bug {
-            Bug::Store(bug) => Some(bug),
-            _ => None,
-        }
-    }
 }
 
 impl fmt::Display for Mutation {

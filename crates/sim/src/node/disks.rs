@@ -37,8 +37,6 @@ pub struct Disks {
     damaged: Option<String>,
     /// The last damaged file that was deleted, or whose damage did not matter.
     past_damage: Option<String>,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<raft_storage::Bug>,
 }
 
 /// A planned failure of a disk.
@@ -77,16 +75,7 @@ impl Disks {
             space: None,
             damaged: None,
             past_damage: None,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
-    }
-
-    /// Plants a bug in what is opened from now on.
-    #[cfg(feature = "planted-bugs")]
-    pub fn plant(&mut self, bug: Option<raft_storage::Bug>) {
-        self.planted = bug;
-        self.state.plant(bug);
     }
 
     /// Opens the log.
@@ -98,10 +87,6 @@ impl Disks {
         let mut config =
             SegmentsConfig::new(self.node, CLUSTER, self.rng.bits(), bootstrap.clone());
         config.segment_bytes = SEGMENT_BYTES;
-        #[cfg(feature = "planted-bugs")]
-        {
-            config.planted = self.planted;
-        }
         SegmentLog::open(self.directory("log")?, config)
     }
 

@@ -189,7 +189,8 @@ impl Process {
                     self.immediate_outcomes.push((op, rejected));
                     return;
                 };
-                if !self.leases.confirms_renewals() {
+                #[cfg(feature = "planted-bugs")]
+                if raft_core::is_planted(kv_statemachine::Bug::RenewsUnconfirmed.name()) {
                     let outcome = self.renew(now, op, *lease, call);
                     self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
                     return;
@@ -401,16 +402,12 @@ fn open(
     observations: &Observations,
     recovered_log: &mut Option<RecoveredLog>,
 ) -> Result<Process, OpenError> {
-    #[cfg(feature = "planted-bugs")]
-    disks.plant(config.mutation.and_then(Mutation::in_storage));
     let log = disks.open_log(&config.bootstrap)?;
     *recovered_log = Some(log.recovered().clone());
     let storage_id = log.storage_id();
     let snapshots: Arc<dyn SnapshotStore> = Arc::new(disks.open_snapshots()?);
     let durable = DurableIndex::default();
     let machine = disks.open_machine(&config.bootstrap)?;
-    #[cfg(feature = "planted-bugs")]
-    let machine = with_bug(machine, config.mutation);
     let machine = ObservedMachine::new(machine, observations.clone(), durable.clone())?;
     let reader = machine.reader();
     let log = ObservedLog::new(Box::new(log), observations.clone(), durable, snapshots.clone());
@@ -425,12 +422,6 @@ fn open(
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
     let (leases, limits) =
         (LeaseKeeper::new(config.lease_timing), config.watch_limits.unwrap_or_default());
-    #[cfg(feature = "planted-bugs")]
-    let (planted, mut leases) = (config.mutation.and_then(Mutation::in_store), leases);
-    #[cfg(feature = "planted-bugs")]
-    leases.plant(planted);
-    #[cfg(feature = "planted-bugs")]
-    let limits = WatchConfig { planted, ..limits };
     reader.watch_hub().configure(limits);
     Ok(Process {
         driver,
@@ -448,15 +439,6 @@ fn open(
         space_alarm: SpaceAlarm::new(config.driver.raft.id),
         is_offered_snapshot: false,
     })
-}
-
-#[cfg(feature = "planted-bugs")]
-fn with_bug(
-    mut machine: kv_statemachine::KvStateMachine,
-    mutation: Option<&'static Mutation>,
-) -> kv_statemachine::KvStateMachine {
-    machine.plant(mutation.and_then(Mutation::in_store));
-    machine
 }
 
 fn renewed(lease: &Lease) -> LeaseOutcome {

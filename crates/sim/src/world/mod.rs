@@ -66,6 +66,8 @@ pub fn run(seed: u64, options: &Options, trace: Trace) -> Report {
 /// Runs one seed until the trace has `lines` lines. The current event is completed, so there may
 /// be a few more. A run that ends this way has not failed.
 pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Report {
+    #[cfg(feature = "planted-bugs")]
+    let _planted = options.mutation.map(|mutation| raft_core::plant(mutation.name()));
     let mut world = World::new(seed, options, trace);
     world.max_lines = lines;
     let mut run = || catch_panic(|| world.run());

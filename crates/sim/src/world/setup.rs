@@ -175,10 +175,6 @@ fn auto_compaction(rng: &mut Rng) -> Option<AutoCompaction> {
 
 /// In every other run, and with the least limits, the limits of watches are so small that watchers
 /// often fall behind.
-#[cfg_attr(
-    not(feature = "planted-bugs"),
-    expect(clippy::needless_update, reason = "with planted bugs there is one more field")
-)]
 fn watch_limits(rng: &mut Rng, least: bool) -> Option<WatchConfig> {
     let mut at_most = |most| if least { 1 } else { rng.between(1, most) };
     let limits = WatchConfig {
@@ -186,7 +182,6 @@ fn watch_limits(rng: &mut Rng, least: bool) -> Option<WatchConfig> {
         live_revision: at_most(20) as u32,
         history_changes: at_most(50) as usize,
         queue_bytes: at_most(4_000) as usize,
-        ..WatchConfig::default()
     };
     (least || rng.one_in(2)).then_some(limits)
 }
