@@ -8,9 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use own_parts::{Counters, FileLog, counters};
 use raft_core::SnapshotMeta;
-use raft_storage::conformance::{LogFixture, MachineFixture, log_store, state_machine};
-use raft_storage::files::{Failure, File, Files, Lock, Outage, SimFiles};
+use raft_storage::files::{File, Files, Lock};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::conformance::{LogFixture, MachineFixture, log_store, state_machine};
+use raft_storage::testing::{Failure, Outage, SimFiles};
 use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 
 /// A simulated disk.

@@ -11,9 +11,9 @@ use kv_statemachine::{
     Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
 };
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
-use raft_storage::files::SimFiles;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::SimFiles;
 use raft_storage::{SnapshotStore, StateMachine, StorageError};
 
 use super::input::Input;

@@ -6,8 +6,9 @@ use bytes::{BufMut, Bytes};
 use raft_core::{
     Entry, EntryKind, HardState, Index, Membership, NodeId, Position, SnapshotMeta, Term,
 };
-use raft_storage::files::{Files, Outage, SimFiles};
+use raft_storage::files::Files;
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{LogStore, LogWrite, StorageError};
 
 use super::input::Input;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, TransferId};
-use raft_storage::files::{Files, Outage, SimFiles};
+use raft_storage::files::Files;
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{Chunk, SnapshotSource, SnapshotStore, StorageError};
 
 use super::input::Input;

@@ -177,7 +177,7 @@ fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::SimFiles;
+    use crate::testing::SimFiles;
 
     const ID: DirectoryId = DirectoryId { storage_id: 1, node: NodeId(2), cluster: 3 };
 

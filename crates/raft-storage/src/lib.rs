@@ -11,9 +11,8 @@
 //! Segments and snapshots use the file system through the small trait [`files::Files`]. Its
 //! simulated implementation loses what was not synced, so that crashes can be tested. The module
 //! `rocksdb` belongs to the feature of that name, which is on by default and takes minutes to
-//! compile. The [`conformance`] suite tests any implementation of these traits.
+//! compile. The `testing::conformance` suite tests any implementation of these traits.
 
-pub mod conformance;
 mod directory;
 mod encoding;
 mod error;
@@ -30,6 +29,8 @@ mod snapshot_store;
 pub mod snapshots;
 mod state_machine;
 mod state_store;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use directory::DirectoryId;
 pub use error::StorageError;

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::conformance::{
-    LogFixture, SnapshotFixture, StateFixture, log_store, snapshot_store, state_store,
-};
-use raft_storage::files::{Failure, Files, OsFiles, Outage, SimFiles};
-use raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
+use raft_storage::files::{Files, OsFiles};
+use raft_storage::memory::{MemoryDisk, MemoryFiles, MemoryLog, MemoryLogDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::conformance::{
+    LogFixture, SnapshotFixture, StateFixture, log_store, snapshot_store, state_store,
+};
+use raft_storage::testing::{Failure, Outage, SimFiles};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
 
 /// Segments on simulated files. They are so short that a run needs many of them.
@@ -196,6 +197,25 @@ fn the_snapshot_store_passes_all_checks_on_real_files() {
     snapshot_store(&mut |_| {
         Box::new(OsSnapshots { directory: tempfile::tempdir().expect("a temporary directory") })
     });
+}
+
+struct MemorySnapshots(MemoryFiles);
+
+impl SnapshotFixture for MemorySnapshots {
+    fn open(&mut self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        Ok(Arc::new(FileSnapshots::open(self.0.directory("snapshots").expect("create directory"))?))
+    }
+
+    fn crash_at(&mut self, _operation: u64) -> bool {
+        false
+    }
+
+    fn restart(&mut self) {}
+}
+
+#[test]
+fn the_snapshot_store_passes_all_checks_on_in_memory_files() {
+    snapshot_store(&mut |_| Box::new(MemorySnapshots(MemoryFiles::new())));
 }
 
 #[cfg(feature = "rocksdb")]

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{HardState, NodeId, SnapshotMeta, Term};
-use raft_storage::conformance::{LogFixture, SnapshotFixture, log_store, snapshot_store};
-use raft_storage::files::{File, Files, Lock, Outage, SimFiles};
+use raft_storage::files::{File, Files, Lock};
 use raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::conformance::{LogFixture, SnapshotFixture, log_store, snapshot_store};
+use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError};
 
 /// Files whose syncs may do nothing: those of the files, or those of the directories.

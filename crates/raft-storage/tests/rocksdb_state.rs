@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, SnapshotMeta};
-use raft_storage::conformance::{StateFixture, state_store};
-use raft_storage::files::{OsFiles, SimFiles};
+use raft_storage::files::OsFiles;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::rocksdb::{RocksConfig, RocksState};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::SimFiles;
+use raft_storage::testing::conformance::{StateFixture, state_store};
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
 /// States in a temporary directory. Closing a store writes nothing, so what was not flushed is lost

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, NodeId, Position, SnapshotMeta, TransferId};
-use raft_storage::files::{Files, OsFiles, Outage, SimFiles};
+use raft_storage::files::{Files, OsFiles};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{Chunk, SnapshotStore, StorageError};
 
 fn meta(index: u64) -> SnapshotMeta {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
-use raft_storage::conformance::{MachineFixture, state_machine};
-use raft_storage::files::SimFiles;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::SimFiles;
+use raft_storage::testing::conformance::{MachineFixture, state_machine};
 use raft_storage::{
     Checkpoint, Keyspace, Mutation, SnapshotJob, SnapshotSink, SnapshotSource, SnapshotStore,
     StateMachine, StateStore, StateView, StorageError, advance,

@@ -19,8 +19,7 @@ use raft_net::listener::Encryption;
 use raft_net::socket::{BoundSocket, ListenAddress};
 use raft_net::tls::Tls;
 use raft_net::{Identity, MemberService, Transport};
-use raft_storage::files::SimFiles;
-use raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 use tokio::runtime::Handle;
@@ -148,7 +147,7 @@ pub async fn open(mut settings: Settings, runtime: NodeRuntime) -> Result<Opened
     identity.storage_id = storage_id.unwrap_or(identity.node.0);
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
-        None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(SimFiles::new(seed)))?),
+        None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
         None => {
             let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
             runtime.blocking(move || directory::open_snapshots(&data_dir, reserve)).await?

@@ -1,13 +1,9 @@
-//! The file system, as far as the log and the snapshot store need it.
-//!
-//! [`OsFiles`] is a real directory. [`SimFiles`] is in memory and simulates crashes: data and names
-//! that were not synced may be lost, torn, or kept in part. So a store can be tested with a crash
-//! between any two operations.
+//! The file system operations that the log and the snapshot store need.
 //!
 //! ```text
-//!   segments ──┐                 ┌── OsFiles   (a directory)
-//!              ├──▶ Files, File ─┤
-//!   snapshots ─┘                 └── SimFiles  (memory, a seed, planned faults)
+//!   segments ──┐                 ┌── OsFiles              a real directory
+//!              ├──▶ Files, File ─┼── memory::MemoryFiles  for nodes without a disk
+//!   snapshots ─┘                 └── testing::SimFiles    simulates crashes and I/O errors
 //! ```
 //!
 //! Only two calls make anything durable: [`File::sync`] the content of a file, and
@@ -15,15 +11,12 @@
 //! loss, in any order.
 
 mod os;
-mod sim;
-mod sim_disk;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use os::{DiskSpace, OsFiles};
-pub use sim::{Failure, Outage, SimCounters, SimFiles};
 
 /// A directory and everything below it. Names are relative paths with `/` between the parts. The empty
 /// name is the directory itself.

@@ -11,8 +11,10 @@
 //! ```
 
 pub(crate) mod dump;
+mod files;
 mod log;
 pub(crate) mod state;
 
+pub use files::MemoryFiles;
 pub use log::{MemoryLog, MemoryLogDisk};
 pub use state::{MemoryDisk, MemoryState};

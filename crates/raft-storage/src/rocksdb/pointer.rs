@@ -98,7 +98,7 @@ fn decode(bytes: &[u8]) -> Result<Pointer, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{Outage, SimFiles};
+    use crate::testing::{Outage, SimFiles};
 
     const OLD: Pointer = Pointer { database: 1, installing: false };
     const NEW: Pointer = Pointer { database: 2, installing: true };

@@ -110,7 +110,7 @@ fn encode(storage_id: u64, progress: Progress) -> [u8; LENGTH] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{Outage, SimFiles};
+    use crate::testing::{Outage, SimFiles};
 
     fn progress(synced: u64, committed: u64) -> Progress {
         Progress { synced, committed: Index(committed) }

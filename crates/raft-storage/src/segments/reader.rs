@@ -227,7 +227,8 @@ impl LogIndex {
 mod tests {
     use super::super::segment::SegmentName;
     use super::*;
-    use crate::files::{Files, SimFiles};
+    use crate::files::Files;
+    use crate::testing::SimFiles;
 
     fn location(segment: u64, offset: u64) -> Location {
         Location { segment, offset, write_index: 0 }

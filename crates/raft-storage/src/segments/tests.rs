@@ -11,8 +11,9 @@ use raft_core::{
 use super::frame::SECTOR;
 use super::{SegmentLog, SegmentsConfig};
 use crate::error::StorageError;
-use crate::files::{Failure, Files, Outage, SimFiles};
+use crate::files::Files;
 use crate::log_store::{LogStore, LogWrite};
+use crate::testing::{Failure, Outage, SimFiles};
 
 /// How many entries the damaged logs have.
 const ENTRIES: u64 = 1_000;

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use kv_statemachine::KvStateMachine;
 use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::StorageError;
-use raft_storage::files::{Failure, Files, Outage, SimFiles};
+use raft_storage::files::Files;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Failure, Outage, SimFiles};
 
 use crate::rng::Rng;
 

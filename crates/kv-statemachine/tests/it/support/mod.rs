@@ -10,9 +10,9 @@ use kv_statemachine::{
     KvStateMachine, KvView, LeaseTimeEvent, LeaseTimeRequest, Operation, Reply, codec,
 };
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
-use raft_storage::files::SimFiles;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::SimFiles;
 use raft_storage::{
     Checkpoint, Keyspace, Mutation, Order, Scan, SnapshotSource, SnapshotStore, StateMachine,
     StateStore, StateView, StorageError,

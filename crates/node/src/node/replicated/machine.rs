@@ -218,9 +218,9 @@ mod tests {
     use bytes::Bytes;
     use raft_core::Term;
     use raft_storage::SnapshotStore;
-    use raft_storage::conformance::{MachineFixture, state_machine};
-    use raft_storage::files::SimFiles;
     use raft_storage::snapshots::FileSnapshots;
+    use raft_storage::testing::SimFiles;
+    use raft_storage::testing::conformance::{MachineFixture, state_machine};
     use serde::{Deserialize, Serialize};
 
     use crate::node::replicated::encode;

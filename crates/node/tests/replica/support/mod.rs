@@ -12,10 +12,10 @@ use raft_driver::DriverConfig;
 use raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use raft_driver::recovery::Stores;
 use raft_driver::request::{RequestError, Unknown};
-use raft_storage::files::{Outage, SimFiles};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Outage, SimFiles};
 use tokio::task::JoinHandle;
 
 use crate::journal::{Journal, Reply, SPACES, command};

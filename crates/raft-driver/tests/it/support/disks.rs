@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::{Entry, Index, SnapshotMeta};
 use raft_driver::recovery::Stores;
-use raft_storage::files::{Files, Outage, SimFiles};
+use raft_storage::files::Files;
 use raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{
     LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError,
 };

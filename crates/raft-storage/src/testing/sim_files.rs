@@ -15,45 +15,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::sim_disk::SimDisk;
-use super::{File, Files, Lock};
-
-/// How a process ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
-    /// The process is killed. The system continues and has everything that was written.
-    Kill,
-    /// The machine loses power. What was not synced is lost, torn or kept.
-    PowerLoss,
-}
-
-/// The error of a planned failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// The device reports an error. After a failed sync, some of the written data is on the disk,
-    /// and a later sync does not write the rest.
-    Device,
-    /// The disk is full.
-    NoSpace,
-}
-
-/// What was done so far on a simulated disk.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SimCounters {
-    /// Operations that change or sync something. [`SimFiles::crash_at`] and [`SimFiles::fail_at`]
-    /// use their numbers, from 1.
-    pub operations: u64,
-    /// Reads of files. [`SimFiles::fail_read_at`] uses their numbers, from 1.
-    pub reads: u64,
-    /// Bytes written to files.
-    pub written_bytes: u64,
-    /// Syncs of files and directories that succeeded.
-    pub syncs: u64,
-    /// Files that lost everything that was not synced.
-    pub lost: u64,
-    /// Files that lost a part of what was not synced.
-    pub torn: u64,
-}
+use super::sim_disk::{Failure, Outage, SimCounters, SimDisk};
+use crate::files::{File, Files, Lock};
 
 /// The view that one process has of a simulated disk. Clones share the disk.
 #[derive(Clone)]
@@ -281,15 +244,6 @@ impl Lock for SimLock {}
 impl Drop for SimLock {
     fn drop(&mut self) {
         self.files.disk().unlock(self.files.incarnation, &self.path);
-    }
-}
-
-impl Failure {
-    pub(super) fn error(self) -> io::Error {
-        match self {
-            Failure::Device => io::Error::other("the simulated device failed"),
-            Failure::NoSpace => io::ErrorKind::StorageFull.into(),
-        }
     }
 }
 

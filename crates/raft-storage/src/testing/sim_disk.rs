@@ -12,10 +12,55 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
-use super::sim::{Failure, Outage, SimCounters};
 use crate::random::Random;
 
 const ROOT: u64 = 0;
+
+/// How a process ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The process is killed. The system continues and has everything that was written.
+    Kill,
+    /// The machine loses power. What was not synced is lost, torn or kept.
+    PowerLoss,
+}
+
+/// The error of a planned failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The device reports an error. After a failed sync, some of the written data is on the disk,
+    /// and a later sync does not write the rest.
+    Device,
+    /// The disk is full.
+    NoSpace,
+}
+
+impl Failure {
+    fn error(self) -> io::Error {
+        match self {
+            Failure::Device => io::Error::other("the simulated device failed"),
+            Failure::NoSpace => io::ErrorKind::StorageFull.into(),
+        }
+    }
+}
+
+/// What was done so far on a simulated disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SimCounters {
+    /// Operations that change or sync something. [`crash_at`](super::SimFiles::crash_at) and [`fail_at`](super::SimFiles::fail_at)
+    /// use their numbers, from 1.
+    pub operations: u64,
+    /// Reads of files. [`fail_read_at`](super::SimFiles::fail_read_at) uses their numbers, from 1.
+    pub reads: u64,
+    /// Bytes written to files.
+    pub written_bytes: u64,
+    /// Syncs of files and directories that succeeded.
+    pub syncs: u64,
+    /// Files that lost everything that was not synced.
+    pub lost: u64,
+    /// Files that lost a part of what was not synced.
+    pub torn: u64,
+}
 
 /// The whole disk. Each operation gets the incarnation of the process that calls it: the number of
 /// restarts before that process. Operations of earlier processes fail.
