@@ -397,7 +397,7 @@ fn small() -> RocksConfig {
     let mut config = RocksConfig::new(NodeId(1), 7, 42);
     config.options.block_cache_bytes = 1024 * 1024;
     config.options.write_buffer_bytes = 64 * 1024;
-    config.options.filtered_spaces = vec!["two".to_owned()];
+    config.options.bloom_filter_keyspaces = vec!["two".to_owned()];
     config
 }
 

@@ -254,7 +254,7 @@ pub fn open_state(
     config.options.write_buffer_bytes = scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
     // This space has the current version of each key. It gets Bloom filters, because each write of
     // a key and each read of a single key looks there.
-    config.options.filtered_spaces = vec!["latest".to_owned()];
+    config.options.bloom_filter_keyspaces = vec!["latest".to_owned()];
     config.options.compactions_wait_for_space = true;
     Ok(Arc::new(RocksState::open(&directory, spaces, config)?))
 }

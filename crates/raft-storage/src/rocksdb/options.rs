@@ -20,7 +20,7 @@ pub struct RocksOptions {
     pub max_open_files: u32,
     /// The spaces with many lookups of single keys. A Bloom filter avoids most reads of files that
     /// do not have the key. Unknown names are ignored.
-    pub filtered_spaces: Vec<String>,
+    pub bloom_filter_keyspaces: Vec<String>,
     /// Whether RocksDB begins no merge until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough space.
     /// Otherwise the first merge after a start could fill a disk that is almost full.
@@ -34,7 +34,7 @@ impl Default for RocksOptions {
             write_buffer_bytes: 64 * 1024 * 1024,
             background_jobs: 2,
             max_open_files: 512,
-            filtered_spaces: Vec::new(),
+            bloom_filter_keyspaces: Vec::new(),
             compactions_wait_for_space: false,
         }
     }
@@ -153,7 +153,7 @@ impl Setup {
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        if self.options.filtered_spaces.iter().any(|filtered| filtered == name) {
+        if self.options.bloom_filter_keyspaces.iter().any(|filtered| filtered == name) {
             table.set_bloom_filter(FILTER_BITS, false);
             table.set_whole_key_filtering(true);
         }
