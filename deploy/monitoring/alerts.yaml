@@ -8,99 +8,99 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#replace-a-node
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#replace-a-member
       - alert: BalsaMemberUnreachable
         expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach the member {{ $labels.To }}."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#networks
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaNoMajority
         expr: sum by (job) (up{job=~".*balsa.*"}) <= count by (job) (up{job=~".*balsa.*"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "No majority of {{ $labels.job }} answers."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-lost-quorum
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
       - alert: BalsaNoLeader
         expr: etcd_server_has_leader{job=~".*balsa.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no leader."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-lost-quorum
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
       - alert: BalsaLeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*balsa.*"}[15m]) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has seen more than five leaders in 15 minutes."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-leader-that-steps-down
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#why-a-leader-steps-down
       - alert: BalsaAlarm
         expr: max by (job, server_id, alarm_type) (etcd_debugging_server_alarms{job=~".*balsa.*"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. Puts are rejected."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#what-each-error-about-members-means
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#membership-and-startup-errors
       - alert: BalsaSpaceLow
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*balsa.*"} / etcd_server_quota_backend_bytes > 0.7
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The state of {{ $labels.instance }} takes more than 70 % of its quota or disk."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-fills-up
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#a-full-disk
       - alert: BalsaDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "More than 1 % of the writes to the log of {{ $labels.instance }} take over 250 ms."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-hangs
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
       - alert: BalsaDiskFails
         expr: increase(balsa_disk_failures_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has rejected an operation."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-is-damaged
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-failed-or-corrupt-disk
       - alert: BalsaApplyLags
         expr: etcd_server_proposals_committed_total{job=~".*balsa.*"} - etcd_server_proposals_applied_total > 5000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not applied more than 5,000 committed entries."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#a-disk-that-hangs
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
       - alert: BalsaWritesFail
         expr: rate(etcd_server_proposals_failed_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Writes at {{ $labels.instance }} time out."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#what-each-error-means-to-a-client-and-what-to-do
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#client-errors
       - alert: BalsaOverloaded
         expr: rate(balsa_requests_refused_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejects requests because there are too many."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#overload
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/limits.md#overload
       - alert: BalsaMessagesDamaged
         expr: increase(balsa_peer_messages_damaged_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has received damaged messages."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#networks
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaCertificateExpires
         expr: balsa_tls_certificate_expiry_seconds{job=~".*balsa.*"} - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires within 14 days."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#renew-or-revoke-a-certificate
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-or-revoke-a-certificate
       - alert: BalsaTlsFilesInvalid
         expr: balsa_tls_files_invalid{job=~".*balsa.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.port }} TLS files of {{ $labels.instance }} are invalid. It cannot be restarted with them."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations.md#renew-or-revoke-a-certificate
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-or-revoke-a-certificate

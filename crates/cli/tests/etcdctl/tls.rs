@@ -5,13 +5,13 @@ use std::process::Command;
 
 use super::node::{self, CLIENT_PORT, Node};
 
-/// Its section on TLS has commands that make certificates.
-const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
+/// Its first section has the commands that create certificates.
+const OPERATIONS: &str = include_str!("../../../../docs/operations/tls.md");
 
 #[test]
 fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
     let (directory, host) = (tempfile::tempdir().expect("a directory"), node::address());
-    let section = OPERATIONS.split("## TLS").nth(1).expect("the section exists");
+    let section = OPERATIONS.split("## Set up TLS").nth(1).expect("the section exists");
     let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
     let script = script.expect("it begins with a script").replace("127.0.0.1", &host);
     let made = Command::new("sh").current_dir(&directory).args(["-ec", &script]).output();

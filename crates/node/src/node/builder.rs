@@ -173,7 +173,7 @@ pub enum StartError {
     /// The data of this member differ from those of the other members. The text begins as in etcd.
     #[error(
         "{member:x} found data inconsistency with peers at revision {revision}: replace this \
-         member (\"Members whose data differ\" in docs/operations.md)"
+         member (see docs/operations/disk-failures.md#inconsistent-members)"
     )]
     Inconsistent {
         /// This member.

@@ -1,6 +1,6 @@
 //! Tests of nodes whose disk is full or fails, or whose data directory is damaged.
 //!
-//! `docs/operations.md` says what a node does and logs in each case.
+//! `docs/operations/disk-space.md` and `disk-failures.md` describe what a node does and logs.
 
 mod directories;
 mod fills;

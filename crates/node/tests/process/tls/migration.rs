@@ -1,4 +1,4 @@
-//! Follows the steps in docs/operations.md under load: from plain connections to TLS, then to a new
+//! Follows docs/operations/tls.md under load: from plain connections to TLS, then to a new
 //! CA. No write may fail.
 
 use std::process::Command;
