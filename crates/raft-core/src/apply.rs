@@ -1,9 +1,9 @@
 //! Passes committed entries to the state machine.
 //!
-//! After a start the log is not in memory, and the state may be gigabytes behind it. Then committed
-//! entries are read from the disk in batches. While the state machine applies one batch, the next
-//! one is read. The memory for this is limited by
-//! [`Limits::applying_bytes`](crate::Limits::applying_bytes) and the size of one batch.
+//! After a restart the log is not in memory, and the state machine may be gigabytes behind it.
+//! Committed entries are then read from disk in batches, the next one while the current one is
+//! being applied. Memory use is bounded by
+//! [`Limits::applying_bytes`](crate::Limits::applying_bytes) plus one batch.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ use crate::role::Role;
 use crate::snapshot::Installation;
 use crate::types::{Index, NodeId, Time, TransferId, WriteSeq};
 
-/// What was passed to the state machine, and what it has applied.
+/// Tracks which entries were passed to the state machine, and which it has applied.
 ///
 /// ```text
 ///   log   ═════════════════════════════════════════════
@@ -30,15 +30,15 @@ pub(crate) struct ApplyCursor {
     /// Last index and size of each batch in flight, oldest first.
     in_flight: VecDeque<(Index, u64)>,
     bytes_in_flight: u64,
-    /// Since when the state machine has worked on the oldest batch, or has waited for entries from
-    /// the disk.
+    /// When the state machine started on the oldest batch, or started waiting for entries from
+    /// disk.
     busy_since: Time,
     /// The last entry that the state machine may be working on. It may apply all entries that it
     /// had at `busy_since` as one batch.
     busy_up_to: Index,
     /// The snapshot that replaces the state. No entries are passed until it is applied.
     installing: Option<Installation>,
-    /// The id of the fetch in progress that reads entries for the state machine from the disk.
+    /// The id of the in-flight fetch of entries for the state machine.
     fetch: Option<u64>,
 }
 
@@ -70,8 +70,8 @@ impl ApplyCursor {
         self.fetch = None;
     }
 
-    /// Whether the state machine got the snapshot of this transfer. `None` if that snapshot is not
-    /// being installed.
+    /// Whether this transfer's snapshot was passed to the state machine. `None` if that snapshot is
+    /// not being installed.
     pub(crate) fn is_snapshot_passed(&self, from: NodeId, id: TransferId) -> Option<bool> {
         let current = self.installing.filter(|current| (current.from, current.id) == (from, id));
         current.map(|current| current.is_passed)
@@ -90,8 +90,8 @@ impl ApplyCursor {
         self.busy_since = Time(0);
     }
 
-    /// Since when the state machine has worked on a batch or waited for one from the disk; `None`
-    /// if it is idle.
+    /// When the state machine started on its batch, or started waiting for one from disk. `None` if
+    /// it is idle.
     pub(crate) fn busy_since(&self) -> Option<Time> {
         let is_busy = !self.in_flight.is_empty() || self.fetch.is_some();
         is_busy.then_some(self.busy_since)
@@ -119,9 +119,8 @@ impl ApplyCursor {
         self.fetch.is_some()
     }
 
-    /// Handles the report that the state machine has applied all entries up to `index`. Returns
-    /// whether the report was new. The time of the next batch starts now, since the state machine
-    /// was busy with earlier batches until now.
+    /// Records that all entries up to `index` are applied, and returns whether that is news. The
+    /// next batch is timed from now, since the state machine was busy with earlier batches.
     fn record_applied(&mut self, now: Time, index: Index) -> bool {
         assert!(index <= self.passed, "entry {index} was reported as applied but never passed");
         while let Some((_, bytes)) = self.in_flight.front().filter(|(last, _)| *last <= index) {
@@ -182,7 +181,7 @@ impl Raft {
         }
     }
 
-    /// Passes a batch to the state machine. It must not be empty.
+    /// Passes a non-empty batch to the state machine.
     fn apply_batch(&mut self, batch: Vec<Entry>, fx: &mut Effects) {
         let last = batch.last().expect("a batch is not empty").index;
         let bytes = batch.iter().map(Entry::size).sum();
@@ -196,8 +195,8 @@ impl Raft {
         self.apply.passed < self.may_apply_to()
     }
 
-    /// Entries are applied when they are committed *and* on this node's disk. Otherwise, after a
-    /// crash, the state could be ahead of the log (docs/rules.md, rule 2).
+    /// Entries are applied once they are committed *and* durable on this node. Otherwise a crash
+    /// could leave the state ahead of the log (docs/rules.md, rule 2).
     fn may_apply_to(&self) -> Index {
         if has_planted_bug!(self.config, AppliesBeforeDurable) {
             return self.commit;
@@ -235,11 +234,12 @@ impl Raft {
         self.apply.installing.is_some()
     }
 
-    /// Removes entries from memory that are no longer needed there.
+    /// Evicts entries that are no longer needed from the cache.
     ///
-    /// While a snapshot replaces the state, which may take minutes, a follower also removes
-    /// committed entries that are not applied. It reads them from the disk later, and so can accept
-    /// new ones. A leader keeps them, since it limits proposals by the bytes in memory.
+    /// While a snapshot replaces the state, which may take minutes, a follower also evicts
+    /// committed entries that are not applied yet. That makes room for new entries, and the old
+    /// ones are read back from disk later. A leader keeps them, since it limits proposals by the
+    /// bytes in memory.
     pub(crate) fn evict_cached_entries(&mut self) {
         let fetches_later = self.is_installing() && !matches!(self.role, Role::Leader(_));
         let last_removable = if fetches_later { self.commit } else { self.apply.applied() };
@@ -259,8 +259,7 @@ impl Raft {
         );
     }
 
-    /// Asks the caller to read the next entries from the disk, up to `end`, unless a read is in
-    /// progress.
+    /// Asks the caller to read the next entries up to `end` from disk, unless a fetch is in flight.
     fn fetch_for_state(&mut self, end: Index, free_bytes: u64, fx: &mut Effects) {
         if self.apply.is_fetching() {
             return;
@@ -277,13 +276,12 @@ impl Raft {
         });
     }
 
-    /// Passes the entries that were read to the state machine. The log need not be compared with
-    /// the one at the time of the request: committed entries are never replaced, and an
-    /// installation cancels the read.
+    /// Passes fetched entries to the state machine. There is no need to check the log's epoch:
+    /// committed entries are never replaced, and a snapshot installation cancels the fetch.
     ///
     /// # Panics
     ///
-    /// If these are not the requested entries: the caller broke its contract.
+    /// If these are not the requested entries, which violates the caller's contract.
     pub(crate) fn on_fetched_for_state(&mut self, entries: Option<Vec<Entry>>, fx: &mut Effects) {
         let first = Some(self.apply.next());
         let requested = entries.filter(|entries| self.are_in_log(first, entries));

@@ -1,27 +1,26 @@
-//! The settings of a node and all its limits.
+//! A node's configuration and limits.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::types::{Incarnation, NodeId};
 
-/// A node's settings. They do not change while it runs.
+/// A node's configuration, which is fixed while it runs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
     /// This node.
     pub id: NodeId,
-    /// The incarnation: a random number, drawn at each start. It is also the seed of the election
-    /// timeouts.
+    /// A random number drawn at each start. It also seeds the election timeouts.
     pub incarnation: Incarnation,
-    /// A follower campaigns after 1 to 1.5 times this duration without contact to a leader. A
-    /// leader steps down after this duration without contact to a quorum.
+    /// A follower campaigns after 1 to 1.5 times this duration without hearing from a leader. A
+    /// leader steps down after this duration without hearing from a quorum.
     pub election_timeout: Duration,
-    /// The interval of a leader's heartbeats.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// The maximum time that the state machine may take for one batch of committed entries. If it
-    /// takes longer, a leader transfers the leadership to a healthier voter, if there is one. The
-    /// minimum is two election timeouts; a smaller value has the same effect. Choose a value that
-    /// is longer than the state machine needs for [`Limits::applying_bytes`].
+    /// How long the state machine may take for one batch of committed entries before a leader
+    /// transfers leadership to a healthier voter, if there is one. Values below two election
+    /// timeouts are raised to that minimum. Allow more time than the state machine needs for
+    /// [`Limits::applying_bytes`].
     pub apply_timeout: Duration,
     /// Whether a node runs a pre-vote before it campaigns (thesis, section 9.6).
     pub pre_vote: bool,
@@ -36,8 +35,8 @@ pub struct Config {
     pub fetches_durable: bool,
 }
 
-/// All limits of the core (docs/rules.md, rule 16). Bytes are counted by
-/// [`Entry::size`](crate::Entry::size), those of the log on the disk by
+/// The core's limits (docs/rules.md, rule 16). Sizes are measured with
+/// [`Entry::size`](crate::Entry::size), and those of the on-disk log with
 /// [`LogSizes`](crate::LogSizes).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Limits {
@@ -49,31 +48,29 @@ pub struct Limits {
     pub inflight_messages: u64,
     /// Bytes of entries in flight to one follower. One append message is always allowed.
     pub inflight_bytes: u64,
-    /// Bytes of entries that the leader has not applied yet, committed or not. It rejects proposals
-    /// that would exceed this limit; one proposal is always allowed. A follower accepts no more
-    /// entries while its state machine is behind, and the entries in memory have more bytes than
-    /// this and [`Limits::cached_bytes`] together.
+    /// Bytes of entries that the leader has not applied yet, committed or not. Proposals beyond
+    /// this limit are rejected, but one is always allowed. A follower applies backpressure by not
+    /// accepting entries while its state machine is behind and its cache exceeds this limit plus
+    /// [`Limits::cached_bytes`].
     pub pending_bytes: u64,
     /// Bytes passed to the state machine and not yet applied.
     pub applying_bytes: u64,
-    /// Entries that stay in memory after they are durable and applied, for followers that are a
-    /// little behind.
+    /// Durable, applied entries that stay cached for followers that lag slightly.
     pub cached_entries: u64,
-    /// Bytes of these entries.
+    /// Bytes of those cached entries.
     pub cached_bytes: u64,
-    /// Reads that wait for a round of heartbeats. Further ones are rejected.
+    /// Reads waiting for a heartbeat round. Further reads are rejected.
     pub waiting_reads: u64,
     /// A snapshot is taken after this many applied entries.
     pub snapshot_entries: u64,
     /// A snapshot is taken after this many applied bytes.
     pub snapshot_bytes: u64,
-    /// Bytes that a purge leaves at the end of the log, so that a follower that was away for a
-    /// short time needs no snapshot.
+    /// Bytes that a purge leaves at the end of the log, so that a follower needs no snapshot after
+    /// a short outage.
     pub trailing_bytes: u64,
-    /// Bytes of the log that are kept for members that are catching up. A member that installs a
-    /// snapshot needs the entries after it. If more than this is written during the installation,
-    /// the member needs another snapshot. With 0, any write during the installation has this
-    /// effect.
+    /// Bytes of log retained for members that are catching up. A member that installs a snapshot
+    /// needs the entries after it. If more than this is written during the installation, the member
+    /// needs another snapshot; with 0, any write causes that.
     pub catch_up_bytes: u64,
 }
 
@@ -98,8 +95,8 @@ impl Default for Limits {
 }
 
 impl Config {
-    /// Settings with etcd's default timeouts: heartbeats every 100 ms, elections after 1 to 1.5 s.
-    /// The default of `apply_timeout` is 10 s. It depends on disks and not on the network.
+    /// A configuration with etcd's default timeouts: heartbeats every 100 ms, elections after 1 to
+    /// 1.5 s. `apply_timeout` defaults to 10 s, since it depends on disks rather than the network.
     pub fn new(id: NodeId, incarnation: Incarnation) -> Config {
         Config {
             id,
@@ -128,7 +125,7 @@ impl Config {
         false
     }
 
-    /// Checks the settings.
+    /// Validates the configuration.
     ///
     /// # Errors
     ///
@@ -165,7 +162,7 @@ impl Config {
     }
 }
 
-/// An invalid setting. The text says which.
+/// An invalid setting, named in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidConfig(pub &'static str);
 

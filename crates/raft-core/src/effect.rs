@@ -1,7 +1,7 @@
 //! The output of [`Raft::step`](crate::Raft::step): what the caller may do now.
 //!
-//! An effect is a permission. The core emits it only when it is safe to perform it. The caller
-//! performs the writes in order and reports them when they are durable. It may do everything else
+//! An effect is a permission: the core emits it only when it is safe to perform. The caller
+//! performs writes in order and reports them once they are durable. Other effects may be performed
 //! at any time.
 
 use std::fmt;
@@ -23,18 +23,17 @@ pub enum Effect {
     /// Apply these consecutive committed entries, then report
     /// [`Event::Applied`](crate::Event::Applied).
     Apply(Vec<Entry>),
-    /// Replace the state by the newest complete snapshot, which ends at this index, then report
-    /// [`Event::Applied`](crate::Event::Applied) with it. This may take long; writes to the log do
-    /// not wait for it.
+    /// Replace the state with the newest complete snapshot, which ends at this index, then report
+    /// [`Event::Applied`](crate::Event::Applied) for that index. This may take a long time, and
+    /// must not block writes to the log.
     ApplySnapshot(Index),
     /// Read entries from the log store, for a peer that is behind or for this node's state machine,
     /// then report [`Event::Fetched`](crate::Event::Fetched).
     Fetch {
-        /// Comes back in the event.
+        /// Echoed in the event.
         id: u64,
-        /// The log's epoch: a number that rises when entries are replaced. It comes back in the
-        /// event. The core ignores the entries if the log has another epoch by then (docs/rules.md,
-        /// rule 7).
+        /// The log's epoch, which increases when entries are replaced. Echoed in the event. The
+        /// core ignores the entries if the epoch has changed by then (docs/rules.md, rule 7).
         epoch: u64,
         /// The first index to read.
         first: Index,
@@ -43,8 +42,8 @@ pub enum Effect {
         /// The maximum sum of [`Entry::size`]. Read at least one entry.
         max_bytes: u64,
         /// Whether the entries are for this node's state machine, which needs old entries after a
-        /// start. Until it has them, only a received snapshot can remove them from the log. If they
-        /// cannot be read for another reason, the node must stop.
+        /// restart. Until it has them, only a received snapshot can remove them from the log. If
+        /// they cannot be read for any other reason, the node must stop.
         for_state: bool,
     },
     /// Stream the newest complete snapshot to a peer, then report
@@ -61,21 +60,21 @@ pub enum Effect {
     /// [`Event::SnapshotTaken`](crate::Event::SnapshotTaken) or
     /// [`Event::SnapshotFailed`](crate::Event::SnapshotFailed).
     TakeSnapshot,
-    /// The log has grown beyond its limit, so entries are purged that this member still needs. The
-    /// member will need another snapshot.
+    /// The log has outgrown its limit, so entries that this member still needs are being purged.
+    /// The member will need another snapshot.
     NeedsAnotherSnapshot(NodeId),
-    /// Delete a received snapshot, which is not needed.
+    /// Delete a received snapshot that is not needed.
     DiscardSnapshot {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
         /// The transfer.
         id: TransferId,
     },
-    /// Answer a request.
+    /// Respond to a request.
     Answer {
         /// The request.
         ticket: Ticket,
-        /// The answer.
+        /// The outcome.
         reply: Reply,
     },
     /// The role, the term or the known leader changed.
@@ -94,9 +93,9 @@ pub enum Effect {
         /// The node to which the leadership was transferred, or which has a higher term.
         other: Option<NodeId>,
     },
-    /// Another membership is current, perhaps not committed. The transport connects to new members.
-    /// Removed members still get messages until they know that they are removed; the transport
-    /// disconnects a peer that gets none.
+    /// A new membership is in effect, possibly uncommitted. The transport connects to new members.
+    /// Removed members keep receiving messages until they know of their removal; the transport
+    /// disconnects a peer that receives none.
     MembershipChanged {
         /// The index of its entry.
         index: Index,
@@ -112,14 +111,14 @@ pub enum Effect {
         /// Why.
         reason: Ignored,
     },
-    /// This node must stop, for good or until it is upgraded.
+    /// This node must stop, permanently or until it is upgraded.
     Stop(StopReason),
 }
 
 /// A write in the ordered stream of writes to the log's disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
-    /// Its number. Numbers are consecutive.
+    /// The sequence number. Numbers are consecutive.
     pub seq: WriteSeq,
     /// What to write.
     pub op: WriteOp,
@@ -139,21 +138,21 @@ pub enum WriteOp {
     /// Make a received snapshot this node's newest one, then reset the log to begin after it
     /// (docs/rules.md, rule 9). The state is replaced later, with [`Effect::ApplySnapshot`].
     Install {
-        /// Who sent the snapshot.
+        /// The sender of the snapshot.
         from: NodeId,
         /// The transfer.
         id: TransferId,
-        /// What it covers. The log is empty after this write. The hard state stays.
+        /// What the snapshot covers. This write leaves the log empty and the hard state unchanged.
         meta: SnapshotMeta,
     },
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reply {
-    /// A proposal or a membership change is in the leader's log at this position. It has succeeded
-    /// when this position is applied. If an entry of another term is applied at that index, it has
-    /// certainly failed.
+    /// A proposal or membership change is in the leader's log at this position. It has succeeded
+    /// once this position is applied, and has definitely failed if an entry of another term is
+    /// applied at that index.
     Accepted(Position),
     /// A read may be served when this index is applied.
     ReadAt(Index),
@@ -172,20 +171,20 @@ pub enum Reply {
 /// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rejection {
-    /// Only the leader can do it. For a read on a follower: no leader is known.
+    /// Only the leader can handle the request. For a read on a follower: no leader is known.
     NotLeader,
-    /// The leadership ended, or changed, while the request waited.
+    /// Leadership was lost or changed while the request was pending.
     LeadershipLost,
-    /// The leadership is being transferred. Ask the next leader.
+    /// A leadership transfer is in progress. Retry on the next leader.
     Transferring,
-    /// A limit is reached: too many bytes of entries are pending, or too many reads wait.
+    /// A limit was reached: too many bytes of entries or too many reads are pending.
     Overloaded,
     /// A membership change is still under way, or the leader has not yet
     /// committed an entry of its own term.
     ChangeInProgress,
     /// The change is not possible with the current membership.
     InvalidChange(InvalidChange),
-    /// The target of the transfer is not a voter, is this node, or is not reachable.
+    /// The transfer target is not a voter, is this node, or is unreachable.
     BadTransferTarget,
     /// The target did not take over within an election timeout. It may still do so if the message
     /// to it is only delayed.
@@ -212,7 +211,7 @@ pub enum RoleName {
 /// Why a leader stepped down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StepDownReason {
-    /// No quorum answered for an election timeout (thesis, section 6.2).
+    /// No quorum responded within an election timeout (thesis, section 6.2).
     QuorumLost,
     /// The log's disk finished no write for two election timeouts (docs/rules.md, rule 12).
     DiskHangs,
@@ -222,7 +221,7 @@ pub enum StepDownReason {
     SnapshotUnreadable,
     /// A transfer was requested.
     HandedOver,
-    /// The leader has no vote any more.
+    /// The leader is no longer a voter.
     NotVoter,
     /// Another node has a higher term.
     LaterTerm,
@@ -233,11 +232,11 @@ pub enum StepDownReason {
 pub enum Ignored {
     /// It is addressed to another node, or names this node as the sender.
     Misdirected,
-    /// It is an answer of an older term.
+    /// It is a response from an older term.
     OldTerm,
     /// It does not fit this node's role, or the sender is not among this leader's peers.
     WrongRole,
-    /// It answers an outdated request.
+    /// It responds to a stale request.
     Stale,
     /// It is inconsistent, so the sender is faulty.
     Malformed,
@@ -245,8 +244,8 @@ pub enum Ignored {
     SecondLeader,
     /// It is a vote request while this node has a healthy leader (thesis, section 4.2.3).
     LeaderIsHealthy,
-    /// It is an append, but the memory is full of committed entries that the state machine has not
-    /// applied. The leader sends the append again.
+    /// It is an append, but the cache is full of committed entries that the state machine has not
+    /// applied. The leader will resend it.
     StateIsSlow,
 }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::types::{Index, Position, RequestId, Term};
 
-/// The kind of an entry. It is a number and not an enum, so that an entry of an unknown kind can be
-/// decoded. A node that gets such an entry stops with a message, instead of skipping what other
+/// The kind of an entry. A number rather than an enum, so that entries of unknown kinds can be
+/// decoded. A node that receives one stops with an error instead of skipping an entry that other
 /// nodes apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryKind(pub u8);
@@ -17,7 +17,7 @@ impl EntryKind {
     pub const NOOP: EntryKind = EntryKind(0);
     /// A command for the state machine.
     pub const COMMAND: EntryKind = EntryKind(1);
-    /// A [`Membership`](crate::Membership). It is current from the moment it is appended.
+    /// A [`Membership`](crate::Membership), which takes effect as soon as it is appended.
     pub const MEMBERSHIP: EntryKind = EntryKind(2);
 
     /// Whether this version knows the kind.
@@ -56,8 +56,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The bytes that [`Entry::size`] adds to the length of the payload. They are the same for
-    /// every entry, so entries without a payload count in the limits too.
+    /// The fixed number of bytes that [`Entry::size`] adds to the payload, so that empty entries
+    /// count towards the limits too.
     pub const OVERHEAD: u64 = 32;
 
     /// Term and index.
@@ -65,7 +65,7 @@ impl Entry {
         Position { term: self.term, index: self.index }
     }
 
-    /// The size for all limits in bytes: the payload and [`Entry::OVERHEAD`].
+    /// The size that counts towards all byte limits: the payload plus [`Entry::OVERHEAD`].
     pub fn size(&self) -> u64 {
         self.payload.len() as u64 + Entry::OVERHEAD
     }

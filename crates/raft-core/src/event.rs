@@ -13,16 +13,15 @@ pub use crate::log::SnapshotMeta;
 
 /// Something that happened to a node.
 ///
-/// # Contract of the caller
+/// # The caller's contract
 ///
 /// **Writes** are performed in the order of their effects. `Persisted(seq)` means that write `seq`
-/// *and all before it* are on stable storage. A report may be left out if one with a higher number
-/// follows. A report with a lower number than an earlier one has no effect. Without these reports,
-/// a node does not count for any quorum, and a leader steps down. `Applied` follows the same rules:
-/// batches are applied in order, and only indexes that were passed to the state machine are
-/// reported.
+/// *and all earlier writes* are on stable storage. A report may be skipped if a higher one follows,
+/// and a report below an earlier one has no effect. Without these reports, a node counts towards no
+/// quorum, and a leader steps down. `Applied` follows the same rules: batches are applied in order,
+/// and only indexes that were passed to the state machine are reported.
 ///
-/// **Each of these effects is answered by exactly one event**, whether the work succeeds or fails:
+/// **Each of these effects is completed by exactly one event**, whether the work succeeds or fails:
 ///
 /// - [`Fetch`](crate::Effect::Fetch) with `Fetched`. Without it, the state machine gets no entries
 ///   until a snapshot is installed, and a peer gets none until the stream to it breaks.
@@ -32,22 +31,21 @@ pub use crate::log::SnapshotMeta;
 /// - [`TakeSnapshot`](crate::Effect::TakeSnapshot) with `SnapshotTaken` or `SnapshotFailed`.
 ///   Without it, the log is not purged.
 ///
-/// The work may take any time. The core cannot distinguish slow work from lost work, so it waits
-/// and does not request the work again. It does no harm if one of these events comes twice.
+/// The work may take any amount of time. The core cannot tell slow work from lost work, so it waits
+/// and never retries. A duplicate of one of these events is harmless.
 ///
-/// **The order matters** in two more cases. `SnapshotTaken` comes after the `Applied` of its index;
-/// before that, it counts as `SnapshotFailed`. `PeerGone` comes after the last message of the
-/// process that ended. If a message of that process comes after the report, the core assumes that
-/// it was delayed. If it comes more than an election timeout later, the core assumes that the
-/// report was wrong.
+/// **Order matters** in two more cases. `SnapshotTaken` must follow the `Applied` for its index;
+/// otherwise it counts as `SnapshotFailed`. `PeerGone` must follow the last message from the
+/// process that exited. The core treats a later message from that process as delayed or, after more
+/// than an election timeout, as proof that the report was wrong.
 ///
-/// **All other events** may come in any order, late, repeatedly or never: messages, requests (each
-/// one is answered as often as it comes), wake-ups, reports about peers, and received snapshots.
+/// **All other events** may be reordered, delayed, duplicated or lost: messages, requests (each
+/// duplicate gets its own response), wake-ups, reports about peers, and received snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// The time of [`Raft::next_wakeup`](crate::Raft::next_wakeup) has come, or may have come.
-    /// Timers fire in this event only. If the process was paused, the caller first passes all
-    /// queued events, then the wake-up (docs/rules.md, rule 14).
+    /// The deadline from [`Raft::next_wakeup`](crate::Raft::next_wakeup) may have passed. Timers
+    /// fire only in this event. After a process pause, the caller delivers all queued events first,
+    /// then the wake-up (docs/rules.md, rule 14).
     Wakeup,
     /// A message was received.
     Message {
@@ -62,14 +60,14 @@ pub enum Event {
     Read(Ticket),
     /// Change the membership.
     ChangeMembership {
-        /// Identifies the request in the answer.
+        /// Identifies the request in the response.
         ticket: Ticket,
         /// What to change.
         change: Change,
     },
     /// Transfer the leadership.
     TransferLeadership {
-        /// Identifies the request in the answer.
+        /// Identifies the request in the response.
         ticket: Ticket,
         /// The next leader. With `None` the core chooses a voter.
         to: Option<NodeId>,
@@ -82,8 +80,8 @@ pub enum Event {
     Fetched {
         /// The fetch's id.
         id: u64,
-        /// The log's epoch when the fetch was requested. The epoch rises when entries are replaced,
-        /// so the core recognizes outdated results.
+        /// The log's epoch when the fetch was requested. The epoch increases when entries are
+        /// replaced, which lets the core detect stale results.
         epoch: u64,
         /// Consecutive entries from the first requested one on, at least one. `None` if they could
         /// not be read, for example because they were purged. If the entries are for the state
@@ -95,9 +93,9 @@ pub enum Event {
     SnapshotTaken(SnapshotMeta),
     /// The snapshot could not be taken. The core requests another one later.
     SnapshotFailed,
-    /// Free some disk space. The newest snapshot may keep data that the state has deleted since.
-    /// So the core requests another snapshot, even if none is due. Then it purges the log up to
-    /// this snapshot, except for entries that are in memory or that a peer lacks.
+    /// Free disk space. The newest snapshot may pin data that the state has since deleted, so the
+    /// core requests another snapshot even if none is due. It then purges the log up to that
+    /// snapshot, except for entries that are cached or that a peer lacks.
     ReclaimSpace {
         /// Whether there is too little space for clients' writes. The core then also purges the
         /// entries that it keeps for members that are catching up.
@@ -125,23 +123,22 @@ pub enum Event {
         /// How it ended.
         delivery: Delivery,
     },
-    /// The peer's process has ended: all its connections are closed, and a redial was rejected or
+    /// The peer's process has exited: all its connections are closed, and a redial was refused or
     /// reached a new process (docs/rules.md, rule 4).
     PeerGone {
         /// The peer.
         peer: NodeId,
-        /// The incarnation of the process that ended.
+        /// The incarnation of the process that exited.
         incarnation: Incarnation,
     },
-    /// The stream to a peer broke. What was sent and not acknowledged may be lost.
+    /// The stream to a peer broke. Unacknowledged messages may be lost.
     PeerUnreachable(NodeId),
 }
 
 /// How a snapshot transfer ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Delivery {
-    /// The receiver has the whole snapshot. It acknowledges the installation in a message of its
-    /// own.
+    /// The receiver has the whole snapshot. It acknowledges the installation in a separate message.
     Complete,
     /// The receiver could not be reached, or could not store the snapshot.
     Failed,
@@ -152,7 +149,7 @@ pub enum Delivery {
 /// A command to replicate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
-    /// Identifies the proposal in the answer.
+    /// Identifies the proposal in the response.
     pub ticket: Ticket,
     /// The version of the payload's encoding.
     pub format: u8,

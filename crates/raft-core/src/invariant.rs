@@ -1,9 +1,8 @@
-//! Assertions of the protocol's invariants, in release builds too. A node in an impossible state
-//! does less harm when it stops.
+//! Assertions of protocol invariants, enabled in release builds too. A node in an impossible state
+//! does less harm if it stops.
 //!
-//! A simulation of planted bugs can count broken invariants instead of stopping, to see whether its
-//! own checks find the bug. This needs the feature `planted-bugs`. The caller requests it for one
-//! call on one thread.
+//! With the feature `planted-bugs`, the simulator can count broken invariants instead of panicking,
+//! to see whether its own checks catch a bug. Counting applies to one call on one thread.
 
 /// Asserts an invariant of the protocol. The message names the invariant.
 macro_rules! invariant {

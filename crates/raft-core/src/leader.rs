@@ -1,4 +1,4 @@
-//! The leader: its state, its proposals, the commit index, and the reasons to step down.
+//! The leader: its state, proposals, and stepping down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,14 +20,14 @@ use crate::types::{Index, NodeId, Position, Term, Time};
 /// A leader's state. It is dropped when the leader steps down.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Leader {
-    /// The progress of all other members. A removed member stays here for some time.
+    /// The progress of all other members. A removed member is kept until it knows of its removal.
     pub(crate) peers: BTreeMap<NodeId, Progress>,
-    /// The first entry of this term. The leader knows what is committed only after this entry is
+    /// The first entry of this term. The leader does not know the commit index until this entry is
     /// committed.
     pub(crate) term_start: Index,
     /// When the next heartbeats are due.
     pub(crate) heartbeat_at: Time,
-    /// Reads and the rounds that confirm them.
+    /// Pending reads and the heartbeat rounds that confirm them.
     pub(crate) reads: ReadRounds,
     /// Bytes of entries in memory that this node has not applied yet.
     pub(crate) pending_bytes: u64,
@@ -38,8 +38,8 @@ pub(crate) struct Leader {
 }
 
 impl Raft {
-    /// Becomes the leader and appends an entry of the new term. A leader knows what is committed
-    /// only after it has committed an entry of its own term (Raft paper, section 8).
+    /// Becomes the leader and appends a no-op entry. A leader does not know which entries are
+    /// committed until it has committed one from its own term (Raft paper, section 8).
     pub(crate) fn become_leader(&mut self, fx: &mut Effects) {
         let applied = self.apply.applied();
         let unapplied = self.log.cache().cached(applied.next(), self.log.last_index());
@@ -104,8 +104,8 @@ impl Raft {
         leader.peers_version = self.log.membership_version();
     }
 
-    /// The latest time for which this holds: all members of a quorum have answered at that time or
-    /// later. The leader itself counts if it has a vote.
+    /// The latest time at or after which every member of some quorum has responded. The leader
+    /// counts itself if it has a vote.
     fn quorum_contact(&self, leader: &Leader) -> Time {
         let contact = |id: NodeId| match leader.peers.get(&id) {
             Some(peer) => peer.contact.0,
@@ -115,7 +115,7 @@ impl Raft {
         Time(self.log.summary().membership().reached(contact))
     }
 
-    /// When the leader steps down if no quorum answers before.
+    /// When the leader steps down unless a quorum responds.
     fn quorum_deadline(&self, leader: &Leader) -> Time {
         self.quorum_contact(leader).after(self.config.election_timeout)
     }
@@ -130,21 +130,21 @@ impl Raft {
         }
     }
 
-    /// When the leader steps down if its disk finishes no write before. [`Time::NEVER`] if no other
+    /// When the leader steps down unless its disk completes a write. [`Time::NEVER`] if no other
     /// node can lead.
     fn disk_step_down_at(&self) -> Time {
         let is_alone = self.log.summary().membership().has_quorum(|id| id == self.config.id);
         if is_alone { Time::NEVER } else { self.disk_deadline() }
     }
 
-    /// When the disk counts as hanging if it finishes no write before: two election timeouts after
-    /// the oldest write in flight was issued.
+    /// When the disk counts as hung unless it completes a write: two election timeouts after the
+    /// oldest in-flight write was issued.
     fn disk_deadline(&self) -> Time {
         let timeout: Duration = self.config.election_timeout * 2;
         self.log.writes().oldest_issued_at().map_or(Time::NEVER, |issued| issued.after(timeout))
     }
 
-    /// Whether the disk hangs. Such a node should not lead (docs/rules.md, rule 12).
+    /// Whether the disk is hung. Such a node should not lead (docs/rules.md, rule 12).
     pub(crate) fn disk_hangs(&self) -> bool {
         self.disk_deadline() <= self.now
     }
@@ -157,8 +157,8 @@ impl Raft {
         timers.into_iter().fold(leader.heartbeat_at.min(quorum_deadline), Time::min)
     }
 
-    /// Handles the leader's timers: lost quorum, hanging disk, removed peers, heartbeats. With each
-    /// heartbeat it also checks whether a healthier peer should lead.
+    /// Fires the leader's timers: check-quorum, hung disk, removed peers and heartbeats. Each
+    /// heartbeat also checks whether a healthier peer should lead.
     pub(crate) fn leader_on_wakeup(&mut self, fx: &mut Effects) {
         let now = self.now;
         let Role::Leader(leader) = &self.role else { return };
@@ -191,8 +191,8 @@ impl Raft {
         self.follow_term(self.hard_state.term, fx);
     }
 
-    /// Reports that this leader steps down because it is about to adopt the higher term of another
-    /// node. Does nothing if this node does not lead.
+    /// Reports that this leader steps down because it is about to adopt another node's higher term.
+    /// Does nothing on other nodes.
     pub(crate) fn report_if_deposed(&self, by: NodeId, fx: &mut Effects) {
         if !matches!(self.role, Role::Leader(_)) {
             return;
@@ -214,7 +214,7 @@ impl Raft {
         }
     }
 
-    /// How much of the log a peer is known to have.
+    /// A peer's match index.
     pub(crate) fn peer_matched(&self, id: NodeId) -> Option<Index> {
         match &self.role {
             Role::Leader(leader) => leader.peers.get(&id).map(|peer| peer.matched),
@@ -222,8 +222,8 @@ impl Raft {
         }
     }
 
-    /// Appends a batch of commands as one write. If the batch exceeds the limit of pending bytes,
-    /// the first commands are accepted and the rest is rejected.
+    /// Appends a batch of commands as one write. Commands beyond the limit on pending bytes are
+    /// rejected.
     pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, fx: &mut Effects) {
         let reason = match &self.role {
             Role::Leader(_) if self.transfer.is_some() => Some(Rejection::Transferring),
@@ -253,8 +253,8 @@ impl Raft {
         proposals.for_each(|proposal| self.reject(proposal.ticket, Rejection::Overloaded, fx));
     }
 
-    /// How many of the proposals fit the limit of pending bytes. At least one fits if nothing is
-    /// pending.
+    /// How many of the proposals fit within the limit on pending bytes. At least one does if
+    /// nothing is pending.
     fn count_admissible(&self, proposals: &[Proposal]) -> usize {
         let Role::Leader(leader) = &self.role else { return 0 };
         let mut pending = leader.pending_bytes;

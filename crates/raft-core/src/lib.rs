@@ -9,13 +9,13 @@
 //!  caller ───────── Event ─────────▶ Raft::step ───────── Effect ────────▶ caller
 //! ```
 //!
-//! The crate has no clock, no I/O, no threads, no randomness and no logging. The time is given with
-//! each event. The same events in the same order give the same effects on every machine.
+//! The crate has no clock, I/O, threads, randomness or logging. The caller passes the current time
+//! with each event. The same events in the same order produce the same effects on every machine.
 //!
-//! **An effect is a permission.** The core emits an effect only when it is safe to perform it. A
-//! message that asserts something about this node's disk waits inside the core until
-//! [`Event::Persisted`] reports the write. The caller must perform the writes in order, and must
-//! report a write only when it and all writes before it are on stable storage.
+//! **An effect is a permission.** The core emits an effect only when it is safe to perform. A
+//! message that makes a claim about this node's disk is held inside the core until
+//! [`Event::Persisted`] reports the write. The caller must perform writes in order, and must report
+//! a write only once it and all earlier writes are on stable storage.
 //!
 //! Start reading at [`Raft::step`] in `raft.rs`.
 

@@ -6,7 +6,7 @@ use crate::election::Health;
 use crate::entry::Entry;
 use crate::types::{Index, NodeId, Position, RequestId, Term, TransferId};
 
-/// A message between the cores of two nodes. The transport may lose, repeat, delay and reorder
+/// A message between the cores of two nodes. The transport may drop, duplicate, delay and reorder
 /// messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Message {
@@ -26,7 +26,7 @@ impl fmt::Display for Message {
     }
 }
 
-/// The number of a round of heartbeats in one term. If a majority answers, the sender was still the
+/// The number of a heartbeat round within a term. If a majority responds, the sender was still the
 /// leader when it sent the round (thesis, section 6.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Round(pub u64);
@@ -62,23 +62,23 @@ pub enum Body {
         /// match the leader's log.
         hint: Position,
     },
-    /// Sent by the leader at intervals, so that followers do not campaign. The answers confirm that
-    /// it still leads.
+    /// Sent periodically by the leader to keep followers from campaigning. The responses confirm
+    /// its leadership.
     Heartbeat {
-        /// The newest round. An answer also confirms all earlier ones.
+        /// The newest round. A response also confirms all earlier rounds.
         round: Round,
-        /// The commit index, but at most the last index that this follower is known to have.
+        /// The commit index, capped at this follower's match index.
         commit: Index,
-        /// The first entry that members that are catching up may need. All nodes keep the log from
-        /// this entry on, since any of them may lead next.
+        /// The first entry that a member which is catching up may need. All nodes retain the log
+        /// from here on, since any of them may be the next leader.
         keep_log_from: Option<Index>,
     },
     /// Accepts the sender of a heartbeat as the leader of this term.
     HeartbeatAck {
         /// The heartbeat's round.
         round: Round,
-        /// The follower's log is known to match this leader's up to here, durable or not. From this
-        /// the leader finds out whether an append or its answer was lost.
+        /// The follower's log is known to match this leader's up to here, durable or not. This lets
+        /// the leader detect a lost append or response.
         verified: Index,
         /// Whether the follower is healthy enough to lead.
         health: Health,
@@ -92,7 +92,7 @@ pub enum Body {
         /// The sender's last entry.
         last: Position,
     },
-    /// The answer to a pre-vote.
+    /// The response to a pre-vote.
     PreVoteReply {
         /// The term in the pre-vote.
         next: Term,
@@ -103,33 +103,34 @@ pub enum Body {
     Vote {
         /// The candidate's last entry.
         last: Position,
-        /// The leader itself requested this election ([`Body::TimeoutNow`]). So voters grant the
-        /// vote even if they hear from that leader.
+        /// The leader itself requested this election ([`Body::TimeoutNow`]), so voters grant the
+        /// vote even if they still hear from that leader.
         transfer: bool,
     },
-    /// The answer to a vote request.
+    /// The response to a vote request.
     VoteReply {
         /// Whether the vote is granted. If so, it is durable.
         granted: bool,
     },
     /// Informs the receiver that its term is outdated. The newer term is in [`Message::term`].
     HigherTerm,
-    /// Asks the receiver to campaign immediately: the leader transfers the leadership to it
-    /// (thesis, section 3.10).
+    /// Asks the receiver to campaign immediately, to complete a leadership transfer (thesis,
+    /// section 3.10).
     TimeoutNow,
     /// Asks the leader at which index a batch of reads may be served.
     ReadIndex {
         /// The id of the batch of reads.
         id: RequestId,
     },
-    /// The answer to [`Body::ReadIndex`].
+    /// The response to [`Body::ReadIndex`].
     ReadIndexReply {
         /// The batch.
         id: RequestId,
-        /// The reads may be served when this index is applied. `None` if the sender does not lead.
+        /// The reads may be served once this index is applied. `None` if the sender is not the
+        /// leader.
         index: Option<Index>,
     },
-    /// The answer to a complete snapshot. The snapshot itself comes on a separate stream, as
+    /// Acknowledges a complete snapshot. The snapshot itself arrives on a separate stream, as
     /// [`Event::SnapshotReceived`](crate::Event).
     SnapshotAck {
         /// The transfer.
@@ -140,8 +141,8 @@ pub enum Body {
 }
 
 impl Body {
-    /// Whether the message is a request. A request of an old term is answered. An answer of an old
-    /// term is not, since two nodes would answer each other forever.
+    /// Whether the message is a request. A request from an old term gets a response. A response
+    /// from an old term does not, or two nodes would respond to each other forever.
     pub fn is_request(&self) -> bool {
         match self {
             Body::Append { .. }
@@ -161,8 +162,8 @@ impl Body {
         }
     }
 
-    /// Whether the transport must not queue the message behind appends. True for all messages
-    /// except appends and their answers.
+    /// Whether the transport must not queue the message behind appends. True for everything except
+    /// appends and their responses.
     pub fn is_urgent(&self) -> bool {
         !matches!(
             self,
@@ -217,8 +218,8 @@ impl fmt::Display for Body {
 mod tests {
     use super::*;
 
-    /// Appends may be large and many. A follower whose heartbeats waited behind them would lose its
-    /// leader.
+    /// Appends may be large and numerous. A follower whose heartbeats queued behind them would lose
+    /// its leader.
     #[test]
     fn only_appends_and_their_answers_can_wait() {
         let (matched, commit) = (Index(1), Index(1));

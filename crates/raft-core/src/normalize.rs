@@ -1,7 +1,7 @@
-//! Makes equivalent states equal, for model checkers.
+//! Normalizes equivalent states to equal values, for model checkers.
 //!
-//! Two [`Raft`] values are equivalent if they differ only in times and in the numbers of writes.
-//! Such nodes do the same, except that their timers fire at different times.
+//! Two [`Raft`] values are equivalent if they differ only in times and write sequence numbers. Such
+//! nodes behave the same, except that their timers fire at different times.
 
 use crate::election::Jitter;
 use crate::raft::Raft;
@@ -10,8 +10,8 @@ use crate::role::Role;
 use crate::types::{Time, WriteSeq};
 
 impl Raft {
-    /// Resets all times to 0, the current time too. Renumbers the writes so that 1 is the first one
-    /// that is not persisted. Restarts the random part of the election timeouts.
+    /// Resets all times to 0, including the current time. Renumbers the writes so that 1 is the
+    /// first one not yet persisted, and restarts the election jitter.
     ///
     /// All timers are then due at the next [`Event::Wakeup`](crate::Event::Wakeup). Terms, votes,
     /// logs and roles do not change.

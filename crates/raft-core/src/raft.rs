@@ -1,7 +1,7 @@
-//! The entry point: dispatches each event, then does what the event has made possible, such as
+//! The entry point: dispatches each event, then makes whatever progress the event allows, such as
 //! committing, sending and applying entries.
 //!
-//! The outbox is here too: messages that wait for a write to become durable.
+//! Also home to the outbox, which holds messages until a write is durable.
 
 use std::collections::VecDeque;
 
@@ -22,9 +22,9 @@ use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, Wr
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
-    /// The latest time given to [`Raft::step`].
+    /// The latest time passed to [`Raft::step`].
     pub(crate) now: Time,
-    /// Term and vote. They may not be on the disk yet.
+    /// Term and vote, which may not be durable yet.
     pub(crate) hard_state: HardState,
     pub(crate) log: Log,
     pub(crate) commit: Index,
@@ -34,19 +34,19 @@ pub struct Raft {
     pub(crate) election: ElectionTimer,
     pub(crate) outbox: Outbox,
     pub(crate) transfer: Option<Transfer>,
-    /// The last id given to a fetch, a snapshot transfer or a batch of reads.
+    /// The last id assigned to a fetch, a snapshot transfer or a batch of reads.
     pub(crate) counter: u64,
     /// [`Effect::Stop`] was emitted.
     pub(crate) stopping: bool,
 }
 
 impl Raft {
-    /// Starts a node, as a follower, from what its disks hold.
+    /// Starts a node as a follower, from its saved state.
     ///
     /// # Errors
     ///
-    /// If a setting is invalid, or the saved parts contradict each other. In the second case synced
-    /// data is lost, and the node must not take part.
+    /// If a setting is invalid, or the saved state is inconsistent. The latter means that synced
+    /// data was lost, and the node must not rejoin the cluster.
     pub fn restore(config: Config, saved: Saved, now: Time) -> Result<Raft, RestoreError> {
         config.validate().map_err(RestoreError::Config)?;
         saved.check()?;
@@ -61,7 +61,7 @@ impl Raft {
         let follower = Follower {
             leader: None,
             contact: now,
-            // What is committed is in every leader's log.
+            // Committed entries are in every leader's log.
             verified: commit,
             reads: Default::default(),
         };
@@ -96,13 +96,13 @@ impl Raft {
     /// Handles one event. Appends to `effects` what the caller may do now. Input from other nodes
     /// never causes a panic.
     ///
-    /// `now` is the current time. If it is earlier than in a previous call, the previous time
-    /// counts.
+    /// `now` is the current time. Time never goes backwards: an earlier value than in a previous
+    /// call is ignored.
     ///
     /// # Panics
     ///
-    /// If the caller breaks its contract (for example reports a write that was never issued), or if
-    /// an invariant of the protocol is broken. The message says which.
+    /// If the caller violates its contract (for example by reporting a write that was never
+    /// issued), or a protocol invariant is broken. The panic message names the cause.
     pub fn step(&mut self, now: Time, event: Event, effects: &mut Effects) {
         self.now = self.now.max(now);
         let before = self.visible_state();
@@ -137,11 +137,11 @@ impl Raft {
         self.assert_invariants();
     }
 
-    /// When to give [`Event::Wakeup`] next. [`Time::NEVER`] if there is no timer.
+    /// When to deliver the next [`Event::Wakeup`], or [`Time::NEVER`] if no timer is set.
     ///
-    /// There are no ticks. Each role knows when it must act next. Timers fire in `Wakeup` only. So
-    /// after a pause the caller can first give the messages in its inbox, before the node concludes
-    /// anything from the silence (docs/rules.md, rule 14).
+    /// There are no ticks: each role knows its next deadline, and timers fire only in `Wakeup`.
+    /// After a process pause, the caller can therefore drain its inbox before the node draws any
+    /// conclusion from the silence (docs/rules.md, rule 14).
     pub fn next_wakeup(&self) -> Time {
         let role = match &self.role {
             Role::Leader(leader) => self.leader_wakeup(leader),
@@ -164,7 +164,7 @@ impl Raft {
             self.ignore(from, Ignored::Malformed, fx);
             return;
         }
-        // The answer to a pre-vote is about the term in `next`. The voter's own term may be lower,
+        // A pre-vote response refers to the term in `next`. The voter's own term may be lower,
         // since a pre-vote does not raise it.
         let may_be_old = matches!(body, Body::PreVoteReply { .. })
             || (has_planted_bug!(self.config, OldAcknowledgement)
@@ -221,7 +221,7 @@ impl Raft {
         }
     }
 
-    /// Does all that the last event may have made possible.
+    /// Makes whatever progress the last event allows.
     fn after_event(&mut self, fx: &mut Effects) {
         self.update_peers_if_changed();
         self.advance_commit();
@@ -238,7 +238,7 @@ impl Raft {
         self.evict_cached_entries();
     }
 
-    /// A peer answered this leader, so the leader is not cut off from it.
+    /// Records a response from a peer, which shows that the leader can still reach it.
     fn note_contact(&mut self, from: NodeId) {
         let now = self.now;
         if let Some((_, peer)) = self.peer(from) {
@@ -254,13 +254,13 @@ impl Raft {
         }
     }
 
-    /// Answers a request with a rejection.
+    /// Rejects a request.
     pub(crate) fn reject(&mut self, ticket: Ticket, reason: Rejection, fx: &mut Effects) {
         let leader = self.known_leader();
         fx.push(Effect::Answer { ticket, reply: Reply::Rejected { reason, leader } });
     }
 
-    /// Answers a request of a lower term with this node's term.
+    /// Responds to a request from a lower term with this node's term.
     fn answer_old_term(&mut self, from: NodeId, body: &Body, fx: &mut Effects) {
         match body {
             _ if has_planted_bug!(self.config, SilentToOldTerms) => {
@@ -274,7 +274,7 @@ impl Raft {
         }
     }
 
-    /// Reports an input that is ignored, so that the caller can count it.
+    /// Reports an ignored input, so that the caller can count it.
     pub(crate) fn ignore(&self, from: NodeId, reason: Ignored, fx: &mut Effects) {
         fx.push(Effect::Ignored { from: Some(from), reason });
     }
@@ -304,7 +304,7 @@ impl Raft {
         }
     }
 
-    /// Asserts what must hold after every event.
+    /// Asserts the invariants that must hold after every event.
     fn assert_invariants(&self) {
         let summary = self.log.summary();
         invariant!(summary.base().index <= self.commit, "what was purged is committed");
@@ -320,7 +320,7 @@ impl Raft {
     }
 }
 
-/// The state whose changes the caller is informed of.
+/// The state whose changes are reported to the caller.
 struct VisibleState {
     role: RoleName,
     term: Term,
@@ -328,12 +328,12 @@ struct VisibleState {
     membership_version: u64,
 }
 
-/// Whether a message of a higher term makes this node adopt the term before it handles the message.
+/// Whether this node adopts a message's higher term before handling the message. It does not for:
 ///
-/// - A pre-vote does not: it promises nothing.
-/// - A vote request does not: a node with a healthy leader rejects it without adopting the term.
-///   Other nodes adopt the term together with the vote, in one write.
-/// - `TimeoutNow` does not: a leader sends it only to a follower that is already in its term.
+/// - A pre-vote, which promises nothing.
+/// - A vote request. A node with a healthy leader rejects it without adopting the term, and other
+///   nodes adopt the term together with the vote, in one write.
+/// - `TimeoutNow`, which a leader sends only to a follower that is already in its term.
 fn adopts_term(body: &Body) -> bool {
     !matches!(
         body,
@@ -344,8 +344,8 @@ fn adopts_term(body: &Body) -> bool {
     )
 }
 
-/// Whether the message proves that the sender follows the leader of this term. A vote request does
-/// not. If it counted, a leader that no node follows would keep the leadership.
+/// Whether the message proves that the sender follows this term's leader. A vote request does not:
+/// if it counted, a leader without any followers would never step down.
 fn proves_contact(body: &Body) -> bool {
     matches!(
         body,
@@ -356,15 +356,15 @@ fn proves_contact(body: &Body) -> bool {
     )
 }
 
-/// Messages that assert something that is not on the disk yet. Each waits for the last write that
-/// was issued before it.
+/// Messages that claim something which is not durable yet. Each waits for the last write issued
+/// before it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
     held: VecDeque<(WriteSeq, Message)>,
 }
 
 impl Outbox {
-    /// Drops all messages. They belong to an old term.
+    /// Drops all messages, which belong to an old term.
     pub(crate) fn clear(&mut self) {
         self.held.clear();
     }
@@ -377,12 +377,12 @@ impl Outbox {
 }
 
 impl Raft {
-    /// Sends a message immediately. It must assert nothing about this node's disk.
+    /// Sends a message immediately. The message must make no claim about this node's disk.
     pub(crate) fn send(&mut self, to: NodeId, body: Body, fx: &mut Effects) {
         fx.push(Effect::Send(self.message(to, body)));
     }
 
-    /// Sends a message when all writes issued so far are on the disk.
+    /// Sends a message once all writes issued so far are durable.
     pub(crate) fn send_durable(&mut self, to: NodeId, body: Body, fx: &mut Effects) {
         let last_write = self.log.writes().last_issued();
         if self.log.writes().is_persisted(last_write) {
@@ -393,8 +393,8 @@ impl Raft {
         }
     }
 
-    /// Sends the messages whose writes are on the disk now. Of several acknowledgements for one
-    /// peer only the last is sent, since it covers the others.
+    /// Sends the held messages whose writes are now durable. Acknowledgements to the same peer are
+    /// coalesced, since the last one covers the others.
     pub(crate) fn send_held(&mut self, fx: &mut Effects) {
         while let Some((write, _)) = self.outbox.held.front() {
             if !self.log.writes().is_persisted(*write) {
@@ -439,8 +439,8 @@ impl Raft {
         }
     }
 
-    /// The election timeout has passed. A node that must not campaign forgets its leader, so that
-    /// reads that wait for it are rejected and clients look for another node.
+    /// Handles the election timeout. A node that may not campaign forgets its leader, so that
+    /// pending reads are rejected and clients try another node.
     fn on_election_timeout(&mut self, fx: &mut Effects) {
         if self.can_campaign() {
             self.campaign_if_healthy(fx);

@@ -1,26 +1,27 @@
-//! Linearizable reads (thesis, section 6.4; docs/rules.md, rule 5).
+//! Linearizable reads with ReadIndex (thesis, section 6.4; docs/rules.md, rule 5).
 //!
-//! The leader confirms with a round of heartbeats that it still leads. Then a read may be served
-//! once the commit index at its arrival is applied. A follower asks its leader for that index.
+//! The leader confirms its leadership with a round of heartbeats. A read may then be served once
+//! the commit index at the time of its arrival is applied. A follower asks its leader for that
+//! index.
 //!
 //! ```text
 //!   reads arrive     a  b        c d e            f
 //!   rounds           ├─ r7: a ──────────┤├─ r8: b c d e ──────┤├─ r9: f …
 //! ```
 //!
-//! A read joins only a round that is not sent yet. It cannot join an earlier round: a follower may
-//! have answered that one before another leader committed a newer write. One round is in flight at
-//! a time. Reads that arrive meanwhile share the next one.
+//! A read can only join a round that has not been sent yet: a follower may have acknowledged an
+//! earlier round before another leader committed a newer write. One round is in flight at a time,
+//! and reads that arrive in the meantime share the next one.
 //!
 //! Three things keep the rounds few and small:
 //!
-//! - A round goes only to the voters that confirmed the last one. If they do not answer soon, it
-//!   goes to all peers. So does the first round after each periodic heartbeat.
-//! - After a round for several reads there is a short pause, so that the next one serves more of
-//!   them. A single client never waits for it.
-//! - A follower that asks for an index still follows this leader. If the two are a majority, as in
-//!   a cluster of three, the reads of this request need no round. In larger clusters they wait for
-//!   a round like all others, and the request does not count as an answer to it.
+//! - A round goes only to the voters that confirmed the previous one. If they do not respond soon,
+//!   it goes to all peers, as does the first round after each periodic heartbeat.
+//! - A round for several reads is followed by a short batching delay, so that the next one serves
+//!   more reads. A single client never waits for it.
+//! - A follower that asks for a read index evidently follows this leader. If the two form a
+//!   majority, as in a three-node cluster, that request needs no round. In larger clusters it waits
+//!   for a round like any other read, and does not count as a response to that round.
 
 use std::time::Duration;
 
@@ -34,11 +35,11 @@ use crate::types::{Index, NodeId, RequestId, Ticket, Time};
 /// A round goes to all peers if it is not confirmed within a heartbeat interval divided by this.
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
 
-/// The pause after a round is this long for each read that it served, up to a limit.
+/// The batching delay after a round grows by this much for each read served, up to a limit.
 const PAUSE_PER_READ: Duration = Duration::from_micros(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
 
-/// The pause after this many reads were served together. The next reads are collected meanwhile.
+/// The batching delay after serving this many reads together.
 fn pause_after(reads: usize) -> Duration {
     match u32::try_from(reads) {
         Ok(0 | 1) => Duration::ZERO,
@@ -75,9 +76,9 @@ pub(crate) struct ReadRounds {
     awaited: Round,
     /// Reads for the next round.
     waiting: Vec<PendingRead>,
-    /// The voters whose answers confirmed the last round. The next round goes to them alone.
+    /// The voters that confirmed the previous round. The next round goes only to them.
     quorum: Vec<NodeId>,
-    /// When the round in flight goes to all peers, unless it is confirmed before.
+    /// When the in-flight round goes to all peers, unless it is confirmed first.
     retry_at: Time,
     /// The next round does not begin before this time.
     next_round_at: Time,
@@ -103,7 +104,7 @@ impl ReadRounds {
         }
     }
 
-    /// Makes the next round go to all peers, to find out which voters answer first now.
+    /// Sends the next round to all peers, to find out which voters are the fastest now.
     pub(crate) fn forget_quorum(&mut self) {
         self.quorum.clear();
     }
@@ -136,7 +137,7 @@ impl Raft {
         }
     }
 
-    /// Handles a follower's request for the index of a batch of reads.
+    /// Handles a follower's ReadIndex request for a batch of reads.
     ///
     /// The follower sent the request after the reads had arrived, and had not voted in a later term
     /// by then. If the follower and this leader are a majority, no other leader existed at that
@@ -208,7 +209,7 @@ impl Raft {
         self.confirm_reads(fx);
     }
 
-    /// When the leader must act for its reads.
+    /// The leader's next deadline for reads.
     pub(crate) fn reads_wakeup(&self, reads: &ReadRounds) -> Time {
         if !reads.in_flight.is_empty() {
             reads.retry_at
@@ -219,7 +220,7 @@ impl Raft {
         }
     }
 
-    /// Sends the round in flight to all peers if those that were asked have not answered in time.
+    /// Sends the in-flight round to all peers if the chosen voters have not responded in time.
     pub(crate) fn retry_read_round(&mut self, fx: &mut Effects) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -229,11 +230,12 @@ impl Raft {
         }
     }
 
-    /// Answers the reads of the round in flight if a majority of each voter set has confirmed it.
+    /// Completes the reads of the in-flight round once a majority of each voter set has confirmed
+    /// it.
     ///
-    /// A change of the membership can also complete a round: the voters that have not answered may
-    /// have lost their vote. That is safe. The current voters share a member with every quorum that
-    /// could have elected another leader, that of the previous membership included.
+    /// A membership change can also complete a round, if the voters that have not responded lose
+    /// their vote. That is safe: the current voters overlap with every quorum that could have
+    /// elected another leader, including those of the previous membership.
     pub(crate) fn confirm_reads(&mut self, fx: &mut Effects) {
         let own = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -279,7 +281,7 @@ impl Raft {
     }
 }
 
-/// A follower's reads. One batch waits for the leader's answer; later reads form the next batch.
+/// A follower's reads. One batch waits for the leader's response; later reads form the next batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct FollowerReads {
     /// The batch whose index was requested from the leader.
@@ -349,9 +351,9 @@ impl Raft {
         self.send(leader, Body::ReadIndex { id }, fx);
     }
 
-    /// Called when a heartbeat arrives. Repeats the request for a read index if no answer came
-    /// within a heartbeat interval. An answer to either request is valid, since both were sent
-    /// after the reads arrived.
+    /// Called on each heartbeat. Resends the ReadIndex request if there was no response within a
+    /// heartbeat interval. A response to either request is valid, since both were sent after the
+    /// reads arrived.
     pub(crate) fn resend_read(&mut self, fx: &mut Effects) {
         let (now, retry_interval) = (self.now, self.config.heartbeat_interval);
         let Some(follower) = self.follower() else { return };
@@ -364,7 +366,7 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's answer to a request for a read index.
+    /// Handles the leader's ReadIndex response.
     pub(crate) fn on_read_index_reply(
         &mut self,
         from: NodeId,

@@ -10,9 +10,9 @@
 //!      └───── leader heard, rejected, higher term ───────┴── no quorum ─┘
 //! ```
 //!
-//! A learner is a follower without a vote in the current membership. This is derived from the
-//! membership and not stored. The membership in a node's log may be outdated, so the node answers
-//! vote requests in every role. But it campaigns only if it has a vote (docs/rules.md, rule 8).
+//! A learner is a follower without a vote in the current membership; this is derived, not stored.
+//! The membership in a node's log may be stale, so a node responds to vote requests in every role,
+//! but it campaigns only if it has a vote (docs/rules.md, rule 8).
 
 use std::collections::BTreeMap;
 
@@ -33,10 +33,10 @@ pub(crate) enum Role {
     Leader(Box<Leader>),
 }
 
-/// The answers to the vote or pre-vote requests of one campaign.
+/// The responses to the vote or pre-vote requests of one campaign.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Campaign {
-    /// Who granted and who rejected. A candidate's own vote is added when its hard state is durable.
+    /// Granted and rejected votes. A candidate's own vote is added once its hard state is durable.
     pub(crate) votes: BTreeMap<NodeId, bool>,
     /// The write of the candidate's hard state.
     pub(crate) hard_state_write: WriteSeq,
@@ -48,18 +48,18 @@ pub(crate) struct Campaign {
 pub(crate) struct Follower {
     /// The leader of this term and the incarnation of its process, if known.
     pub(crate) leader: Option<(NodeId, Incarnation)>,
-    /// When the last message of the leader came.
+    /// When the last message from the leader arrived.
     pub(crate) contact: Time,
     /// The log agrees with this leader's log up to here. Committed entries are in the log of every
     /// later leader (Leader Completeness, Raft paper, section 5.4).
     pub(crate) verified: Index,
-    /// Reads that wait for an index from the leader.
+    /// Reads waiting for a read index from the leader.
     pub(crate) reads: FollowerReads,
 }
 
 impl Raft {
     /// Becomes a follower in `term`. A higher term is written without a vote. Within the same term
-    /// the vote stays: a node that forgets it could vote twice.
+    /// the vote is kept, or the node could vote twice.
     pub(crate) fn follow_term(&mut self, term: Term, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
         if term > self.hard_state.term {
@@ -77,9 +77,9 @@ impl Raft {
         fx.push(Effect::Persist(write));
     }
 
-    /// Ends the current role and becomes a follower of `leader`, or of no known leader. A node that
-    /// led gets a new election deadline, since it had none. Other nodes keep theirs, but a
-    /// candidate may get an earlier one if the leader's process has ended.
+    /// Ends the current role and becomes a follower of `leader`, if known. A former leader had no
+    /// election deadline and gets a new one. Other nodes keep theirs, although a candidate's may
+    /// move up if the leader's process has exited.
     pub(crate) fn become_follower(
         &mut self,
         leader: Option<(NodeId, Incarnation)>,
@@ -97,12 +97,12 @@ impl Raft {
             verified: self.commit,
             reads: FollowerReads::default(),
         });
-        // The reads are rejected after the change of the role, so that the answer does not name the
-        // old leader.
+        // Reject the reads after the role change, so that the response does not name the old
+        // leader.
         reads.into_iter().for_each(|read| self.reject_read(read, Rejection::LeadershipLost, fx));
     }
 
-    /// Removes and returns the reads that still wait in the current role.
+    /// Removes and returns the current role's pending reads.
     fn take_reads(&mut self) -> Vec<PendingRead> {
         match &mut self.role {
             Role::Leader(leader) => leader.reads.take_all(),
@@ -166,8 +166,8 @@ impl Raft {
         }
     }
 
-    /// Whether this node may campaign. A learner must not. Apart from that, it is like any
-    /// follower: it receives entries, answers vote requests and serves reads.
+    /// Whether this node may campaign. A learner may not, but is otherwise like any follower: it
+    /// receives entries, responds to vote requests and serves reads.
     ///
     /// A node whose vote was removed may still campaign until that membership is committed (thesis,
     /// section 4.2.2). Example: the voters are a and b. The leader a appends {b} and is cut off

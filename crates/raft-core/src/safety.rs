@@ -1,7 +1,7 @@
-//! The safety properties of the Raft paper, for tests of whole clusters.
+//! The Raft paper's safety properties, for whole-cluster tests.
 //!
-//! Each property is a type that records what was reported to it. A test reports what it sees, and
-//! gets an error if that contradicts an earlier report:
+//! Each property is a type that records observations. A test reports what it sees, and gets an
+//! error if that contradicts an earlier report:
 //!
 //! | Property | Type |
 //! |---|---|
@@ -10,9 +10,9 @@
 //! | Log Matching (figure 3) | [`Entries`] |
 //! | State Machine Safety, Leader Completeness (figure 3) | [`Committed`] |
 //!
-//! The golden scripts (`tests/scripts`), the simulator and its exhaustive search of small clusters
-//! (`sim::explore`) use these types. Each of them also checks properties that are not in the paper:
-//! of disks, memberships and reads.
+//! The golden scripts (`tests/scripts`), the simulator and its model checker (`sim::explore`) use
+//! these types. Each also checks properties of disks, memberships and reads that are not in the
+//! paper.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Snapshots: when to take one, what to purge after it, and how to install one from the leader
-//! (Raft paper, section 7; docs/rules.md, rule 9).
+//! Snapshots and log compaction: when to take a snapshot, what to purge afterwards, and how to
+//! install one from the leader (Raft paper, section 7; docs/rules.md, rule 9).
 //!
 //! An installation resets the log first, which is quick. Then it replaces the state, which may take
 //! minutes:
@@ -9,10 +9,10 @@
 //!                                                     └▶ ApplySnapshot ─▶ Applied ─▶ Apply …
 //! ```
 //!
-//! Once the log is reset, the snapshot and the log on the disk hold all entries that this node
-//! acknowledges. So it can vote and acknowledge entries before its state is replaced. If it crashes
-//! in between, the state ends before the log begins. Then the caller completes the installation
-//! before it restores the core.
+//! Once the log is reset, the snapshot and the log on disk hold every entry that this node
+//! acknowledges, so it can vote and acknowledge entries before its state is replaced. A crash in
+//! between leaves a state that ends before the log begins. The caller then completes the
+//! installation before restoring the core.
 
 use crate::effect::{Effect, Effects, Ignored};
 use crate::event::Delivery;
@@ -33,22 +33,22 @@ pub(crate) struct Snapshots {
     taking: bool,
     /// How far the log could be purged if no member were catching up.
     purgeable: Index,
-    /// The first entry that members that are catching up may need, from the leader's last
+    /// The first entry that a member which is catching up may need, from the leader's last
     /// heartbeat.
     pub(crate) keep_log_from: Option<Index>,
     /// Bytes passed to the state machine since the last snapshot began.
     bytes_since: u64,
     /// Set if a snapshot is to be taken to free disk space. `Some(true)` if space is short.
     space_wanted: Option<bool>,
-    /// The value of `space_wanted` when the last snapshot was begun.
+    /// The value of `space_wanted` when the last snapshot started.
     for_space: Option<bool>,
     /// After a failure, the next snapshot waits until this entry is applied.
     not_before: Index,
-    /// How often in a row the newest snapshot could not be read for a peer.
+    /// The number of consecutive failures to read the newest snapshot for a peer.
     unreadable: u32,
 }
 
-/// After this many failures in a row, the snapshot counts as unreadable.
+/// After this many consecutive failures, the snapshot counts as unreadable.
 const MAX_UNREADABLE: u32 = 3;
 
 impl Snapshots {
@@ -81,8 +81,8 @@ impl Snapshots {
         (self.bytes_since, self.unreadable) = (0, 0);
     }
 
-    /// Records whether the newest snapshot could be read for a peer. A newly taken snapshot does
-    /// not reset the count: it shares unchanged files with the old one, and their damage.
+    /// Records whether the newest snapshot could be read for a peer. Taking a new snapshot does not
+    /// reset the count: it shares unchanged files with the old one, including any corruption.
     pub(crate) fn on_sent(&mut self, delivery: Delivery) {
         match delivery {
             Delivery::Complete => self.unreadable = 0,
@@ -91,8 +91,8 @@ impl Snapshots {
         }
     }
 
-    /// Assumes that the newest snapshot is readable. A new leader does not know whether it is: a
-    /// failure in an earlier term may have had a temporary cause.
+    /// Assumes that the newest snapshot is readable. A new leader cannot know, since a failure in
+    /// an earlier term may have been transient.
     pub(crate) fn assume_readable(&mut self) {
         self.unreadable = 0;
     }
@@ -104,16 +104,16 @@ impl Snapshots {
 }
 
 impl Raft {
-    /// Requests a snapshot when enough was applied since the last one. A node that joined with an
-    /// empty membership takes none until it knows the members. A node that installed such a
-    /// snapshot would know no voters.
+    /// Requests a snapshot once enough has been applied since the last one. A node that joined with
+    /// an empty membership takes none until it knows the members, since a node that installed such
+    /// a snapshot would know no voters.
     pub(crate) fn take_snapshot_if_due(&mut self, fx: &mut Effects) {
         let applied = self.apply.applied();
         if self.is_installing() || !self.log.summary().knows_members_at(applied) {
             return;
         }
-        // After a start, the state machine and peers still read old entries from the disk. Those
-        // reads would wait until the snapshot is written, so none is taken yet.
+        // After a restart, the state machine and peers still read old entries from disk. Writing a
+        // snapshot would block those reads, so none is taken yet.
         if applied.next() < self.log.cache().first() {
             return;
         }
@@ -134,17 +134,17 @@ impl Raft {
         fx.push(Effect::TakeSnapshot);
     }
 
-    /// Requests a snapshot to free disk space. The newest snapshot may keep files that the state no
-    /// longer uses, and the next one may not be due for a long time. A snapshot that is being taken
-    /// may keep these files too, so another one is taken after it.
+    /// Requests a snapshot to free disk space. The newest snapshot may pin files that the state no
+    /// longer uses, and the next one may not be due for a long time. A snapshot in progress may pin
+    /// those files too, so another one follows it.
     pub(crate) fn on_reclaim_space(&mut self, is_space_short: bool) {
         self.snapshots.space_wanted = self.snapshots.space_wanted.max(Some(is_space_short));
     }
 
-    /// Handles a complete snapshot; the state is durable up to the same index. The snapshot counts
-    /// as failed if its index was not reported as applied before, since the log cannot be purged
-    /// there. A snapshot that is older than the newest one is ignored: the log may be purged only
-    /// as far as the state is durable, and that is not known for the newest one.
+    /// Handles a completed snapshot; the state is durable up to the same index. The snapshot counts
+    /// as failed if its index has not been reported as applied, since the log cannot be purged
+    /// there. A snapshot older than the newest one is ignored: the log may be purged only as far as
+    /// the state is durable, which is not known for the newest one.
     pub(crate) fn on_snapshot_taken(&mut self, meta: &SnapshotMeta, fx: &mut Effects) {
         let index = meta.position.index;
         if index > self.apply.applied() {
@@ -158,7 +158,7 @@ impl Raft {
         }
     }
 
-    /// Handles a failed snapshot. The next attempt waits for some more entries.
+    /// Handles a failed snapshot. The retry waits until more entries are applied.
     pub(crate) fn on_snapshot_failed(&mut self) {
         let pause = (self.config.limits.snapshot_entries / 8).max(1);
         self.snapshots.taking = false;
@@ -167,10 +167,10 @@ impl Raft {
 
     /// Purges the log up to the newest snapshot, except for some entries at its end:
     ///
-    /// - The last entries stay for followers that are a little behind. If the snapshot was taken to
-    ///   free space, they stay only if they are in memory or if a peer lacks them.
-    /// - More entries stay for members that are catching up, within a limit. If space is short,
-    ///   these do not stay.
+    /// - The last entries are kept for followers that lag slightly. If the snapshot was taken to
+    ///   free space, they are kept only if they are cached or a peer lacks them.
+    /// - More entries are kept for members that are catching up, within a limit, unless disk space
+    ///   is short.
     fn purge(&mut self, fx: &mut Effects) {
         let (limits, summary) = (&self.config.limits, self.log.summary());
         let Snapshots { newest, for_space, .. } = self.snapshots;
@@ -190,8 +190,7 @@ impl Raft {
         self.purge_through(end, fx);
     }
 
-    /// Purges the entries that were kept for members that were catching up, when no member needs
-    /// them.
+    /// Purges the entries retained for members that were catching up, once no member needs them.
     pub(crate) fn purge_kept_entries(&mut self, fx: &mut Effects) {
         let purgeable = self.snapshots.purgeable;
         if self.keep_log_from().is_none_or(|first| first > purgeable) {
@@ -209,7 +208,7 @@ impl Raft {
         }
     }
 
-    /// The index up to which all peers have the log; [`Index::LAST`] on a follower.
+    /// The lowest match index of all peers; [`Index::LAST`] on a follower.
     fn min_matched(&self) -> Index {
         let Role::Leader(leader) = &self.role else { return Index::LAST };
         leader.peers.values().map(|peer| peer.matched).min().unwrap_or(Index::LAST)
@@ -225,7 +224,7 @@ pub(crate) struct Installation {
     pub(crate) index: Index,
     pub(crate) from: NodeId,
     pub(crate) id: TransferId,
-    /// The state machine got the snapshot.
+    /// The snapshot was passed to the state machine.
     pub(crate) is_passed: bool,
 }
 
@@ -243,9 +242,9 @@ impl Raft {
     ) {
         let discard = Effect::DiscardSnapshot { from, id };
         if let Some(is_passed) = self.apply.is_snapshot_passed(from, id) {
-            // The same event came before. Until the log is reset, the received snapshot is needed.
-            // After that, it is a second copy. It must be discarded, because the sender can send no
-            // other snapshot while it exists.
+            // A duplicate event. Until the log is reset, the received snapshot is still needed.
+            // After that it is a second copy and must be discarded, because the sender cannot send
+            // another snapshot while it exists.
             if is_passed {
                 fx.push(discard);
             }

@@ -35,7 +35,7 @@ pub struct Status {
     pub membership: Membership,
     /// The index of its entry.
     pub membership_index: Index,
-    /// How often the current membership has changed since the node started.
+    /// How many times the membership has changed since the node started.
     pub membership_version: u64,
     /// The target of a leadership transfer in progress.
     pub transferring: Option<NodeId>,
@@ -48,11 +48,11 @@ pub struct Status {
 pub struct PeerStatus {
     /// The peer.
     pub id: NodeId,
-    /// The highest index known to be on its disk.
+    /// The match index: the highest index known to be on the peer's disk.
     pub matched: Index,
     /// The next index to send.
     pub next: Index,
-    /// What the leader sends to it.
+    /// What the leader is sending to the peer.
     pub state: PeerState,
 }
 
@@ -61,7 +61,7 @@ pub struct PeerStatus {
 pub enum PeerState {
     /// One append at a time, to find the last matching entry.
     Probe,
-    /// Appends, without waiting for the answers to earlier ones.
+    /// Pipelined appends.
     Replicate,
     /// A snapshot.
     Snapshot,
@@ -92,9 +92,8 @@ impl Raft {
     }
 
     /// Updates a status that [`Raft::status`] returned earlier, and returns whether anything
-    /// changed. This is cheaper than a new status, since the membership is copied only if it
-    /// changed. A status from before a restart is not allowed, since `membership_version` starts
-    /// again at 0.
+    /// changed. This is cheaper than building a new status, since the membership is copied only if
+    /// it changed. The status must not predate a restart, which resets `membership_version` to 0.
     pub fn refresh(&self, status: &mut Status) -> bool {
         let summary = self.log.summary();
         let Status {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-/// The id of a member. The id of a removed member is never used again.
+/// The id of a member. A removed member's id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
@@ -20,8 +20,8 @@ impl fmt::LowerHex for NodeId {
     }
 }
 
-/// Identifies one run of a node's process: a random number, drawn at each start. It shows whether a
-/// message or a report belongs to a process that has ended.
+/// Identifies one run of a node's process: a random number drawn at each start. It shows whether a
+/// message or report belongs to a process that has exited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
@@ -39,10 +39,10 @@ impl Term {
     /// Before the first election.
     pub const ZERO: Term = Term(0);
 
-    /// The last valid term, which no cluster reaches. A message with a later term is ignored, so
-    /// terms never overflow. No node is elected after this term. A faulty member could send a
-    /// message with exactly this term, and then no node could be elected any more. There is no
-    /// protection against this, because members are trusted.
+    /// The highest valid term, which no cluster reaches. Messages with a higher term are ignored,
+    /// so terms never overflow. No node is elected after this term, so a faulty member could block
+    /// all elections by sending it. There is no protection against that, because members are
+    /// trusted.
     pub const LAST: Term = Term(u64::MAX / 2);
 
     /// The term after this one.
@@ -138,7 +138,7 @@ impl fmt::Display for HardState {
     }
 }
 
-/// A time on the caller's monotonic clock, in microseconds since a start that the caller chooses.
+/// A reading of the caller's monotonic clock, in microseconds since an arbitrary start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
@@ -167,8 +167,8 @@ impl fmt::Display for Time {
     }
 }
 
-/// The number of a write in the ordered stream of writes to the log's disk. It starts at 1 with
-/// each start of the process. 0 means that nothing is written yet.
+/// The sequence number of a write to the log's disk. It restarts at 1 with each process; 0 means
+/// that nothing has been written yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteSeq(pub u64);
 
@@ -178,8 +178,8 @@ impl fmt::Display for WriteSeq {
     }
 }
 
-/// The caller's id for a proposal, read, membership change or transfer. The answer carries it. The
-/// core does not interpret it.
+/// The caller's opaque id for a proposal, read, membership change or transfer. The response carries
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -196,7 +196,7 @@ impl fmt::Display for Ticket {
 pub struct RequestId {
     /// The node that makes the request.
     pub node: NodeId,
-    /// Its incarnation, so that a restarted node does not accept an answer that was meant for its
+    /// The node's incarnation, so that a restarted node does not accept a response meant for its
     /// previous process.
     pub incarnation: Incarnation,
     /// Increases within that incarnation.

@@ -1,9 +1,8 @@
-//! The apply worker: applies committed entries and answers the clients that wait for them.
+//! The apply worker: applies committed entries and responds to the clients waiting for them.
 //!
-//! It owns the state machine, and performs the tasks in its inbox in order. Consecutive entries in
-//! the inbox are applied as one batch. A client is always registered before its entry is applied,
-//! since the Raft worker sends both in this order. Clients are identified by the [`Ticket`], the
-//! node's number for a request.
+//! It owns the state machine and processes its inbox in order, applying consecutive entries as one
+//! batch. A client is always registered before its entry is applied, since the Raft worker sends
+//! the two in that order. Clients are identified by [`Ticket`], the node's id for a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +18,14 @@ use crate::request::{Done, NotDone, RequestError, Unknown, Waiter};
 pub struct ApplyWorker<S: StateMachine> {
     machine: S,
     snapshots: Arc<dyn SnapshotStore>,
-    /// This node, and this run of its process.
+    /// This node's id and incarnation.
     own: (NodeId, Incarnation),
     /// The last entry applied.
     applied: Position,
     waiters: Waiters,
     /// The state machine may have background work to do.
     has_upkeep: bool,
-    /// A buffer that all batches use.
+    /// A buffer reused by all batches.
     replies: Vec<Option<S::Reply>>,
     failed: bool,
 }
@@ -60,12 +59,12 @@ impl<S: StateMachine> ApplyWorker<S> {
         self.has_upkeep && !self.failed && !self.has_work(inbox)
     }
 
-    /// Lets the state machine do some background work. To be called when there was no input for a
-    /// moment, since new entries have to wait for it.
+    /// Lets the state machine do some background work. Call this when input has briefly stopped,
+    /// since it delays new entries.
     ///
     /// # Errors
     ///
-    /// If the state cannot be written. The worker does nothing more then.
+    /// If the state cannot be written. The worker does no further work.
     pub fn idle(&mut self) -> Result<(), Fatal> {
         if self.failed {
             return Ok(());
@@ -85,8 +84,8 @@ impl<S: StateMachine> ApplyWorker<S> {
     ///
     /// # Errors
     ///
-    /// If the state cannot be written, or an entry or snapshot was written by a later version. The
-    /// worker does nothing more then.
+    /// If the state cannot be written, or an entry or snapshot was written by a newer version. The
+    /// worker does no further work.
     ///
     /// # Panics
     ///
@@ -103,8 +102,8 @@ impl<S: StateMachine> ApplyWorker<S> {
         })
     }
 
-    /// Makes the state durable. After an orderly stop, the next start then has no entries to
-    /// apply again.
+    /// Makes the state durable, so that a restart after a graceful shutdown has no entries to
+    /// replay.
     ///
     /// # Errors
     ///
@@ -118,7 +117,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         result.map_err(Fatal::State)
     }
 
-    /// Answers all clients that wait, because the node stops.
+    /// Fails all waiting clients, because the node is stopping.
     pub fn abandon(&mut self, inbox: &mut ApplyInbox, out: &mut Output<S::Reply>) {
         for item in inbox.items.drain(..) {
             match item {
@@ -202,7 +201,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Applies the batch and answers the clients that wait for it.
+    /// Applies the batch and responds to the clients waiting for it.
     fn apply(
         &mut self,
         batch: &mut Vec<Entry>,
@@ -233,7 +232,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Answers the client that waits for this entry, and the clients whose entries it replaced.
+    /// Responds to the client waiting for this entry, and to those whose entries it replaced.
     fn answer_entry(&mut self, entry: &Entry, reply: Option<S::Reply>, out: &mut Output<S::Reply>) {
         let at = entry.position();
         let is_new_term = at.term > self.applied.term;
@@ -252,7 +251,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         self.fail_replaced(at, is_new_term, out);
     }
 
-    /// Answers the clients whose entries were replaced by others, and will never be applied.
+    /// Fails the clients whose entries were replaced and will never be applied.
     fn fail_replaced(&mut self, at: Position, is_new_term: bool, out: &mut Output<S::Reply>) {
         let mut replaced = self.waiters.take_up_to(at.index);
         if is_new_term {
@@ -292,8 +291,8 @@ impl<S: StateMachine> ApplyWorker<S> {
         }
     }
 
-    /// Reports that a snapshot is complete. Before that, it makes the state durable up to the end
-    /// of the snapshot, so that the log may be purged up to there.
+    /// Reports a completed snapshot, after flushing the state up to the end of the snapshot so that
+    /// the log may be purged that far.
     fn announce_snapshot(
         &mut self,
         meta: SnapshotMeta,
@@ -311,8 +310,8 @@ impl<S: StateMachine> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Makes the state durable, since the log has grown much. So a start need not apply these
-    /// entries again.
+    /// Flushes the state because the log has grown, so that a restart need not replay these
+    /// entries.
     fn flush_for_the_log(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
         self.machine.flush()?;
         let durable = self.machine.durable()?;
@@ -343,8 +342,8 @@ impl<S: StateMachine> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Answers the clients that wait for entries up to `covered`, where the installed snapshot
-    /// ends.
+    /// Responds to the clients waiting for entries up to `covered`, the end of the installed
+    /// snapshot.
     fn answer_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
         let is_new_term = covered.term > self.applied.term;
         // The snapshot may include any forwarded write.
@@ -415,7 +414,7 @@ impl Waiters {
         assert!(before.is_none(), "request {ticket} waits already");
     }
 
-    /// Takes out the client with this ticket.
+    /// Removes the client with this ticket.
     fn take(&mut self, ticket: Ticket) -> Option<(Waiter, Awaited)> {
         let (waiter, awaited) = self.all.remove(&ticket)?;
         match awaited {
@@ -441,13 +440,13 @@ impl Waiters {
         }
     }
 
-    /// Takes out the client that waits for the entry with this index and term.
+    /// Removes the client waiting for the entry with this index and term.
     fn take_at(&mut self, position: Position) -> Option<Waiter> {
         let ticket = *self.by_position.get(&(position.index, position.term))?;
         self.take(ticket).map(|(waiter, _)| waiter)
     }
 
-    /// Takes out the client whose forwarded write has this ticket.
+    /// Removes the client whose forwarded write has this ticket.
     fn take_forwarded(&mut self, ticket: Ticket) -> Option<Waiter> {
         if !self.forwarded.contains(&ticket) {
             return None;
@@ -455,13 +454,13 @@ impl Waiters {
         self.take(ticket).map(|(waiter, _)| waiter)
     }
 
-    /// Takes out all clients whose writes were forwarded.
+    /// Removes all clients whose writes were forwarded.
     fn take_all_forwarded(&mut self) -> Vec<Waiter> {
         let tickets = std::mem::take(&mut self.forwarded);
         self.take_each(tickets)
     }
 
-    /// Takes out the clients whose writes were forwarded in an earlier term than this one.
+    /// Removes the clients whose writes were forwarded before this term.
     fn take_forwarded_before(&mut self, term: Term) -> Vec<Waiter> {
         let is_earlier =
             |ticket: &Ticket| matches!(self.all[ticket].1, Awaited::Forwarded(at) if at < term);
@@ -469,7 +468,7 @@ impl Waiters {
         self.take_each(tickets)
     }
 
-    /// Takes out the reads that may be served when `applied` is applied.
+    /// Removes the reads that may be served once `applied` is applied.
     fn take_readable(&mut self, applied: Index) -> Vec<Waiter> {
         let mut tickets = Vec::new();
         while let Some(&(index, ticket)) = self.by_read.first().filter(|read| read.0 <= applied) {
@@ -479,7 +478,7 @@ impl Waiters {
         self.take_each(tickets)
     }
 
-    /// Takes out the clients that still wait for an entry up to this index.
+    /// Removes the clients still waiting for an entry up to this index.
     fn take_up_to(&mut self, applied: Index) -> Vec<Waiter> {
         let mut tickets = Vec::new();
         while let Some(first) = self.by_position.first_entry()
@@ -490,15 +489,15 @@ impl Waiters {
         self.take_each(tickets)
     }
 
-    /// Takes out the clients that wait for an entry of an older term. Terms never decrease along
-    /// the log, so no such entry can follow one of this term.
+    /// Removes the clients waiting for an entry of an older term. Terms never decrease along the
+    /// log, so no such entry can follow one of this term.
     fn take_older_terms(&mut self, term: Term) -> Vec<Waiter> {
         let older = self.by_position.iter().filter(|((_, awaited), _)| *awaited < term);
         let tickets: Vec<Ticket> = older.map(|(_, ticket)| *ticket).collect();
         self.take_each(tickets)
     }
 
-    /// Takes out the clients that wait for an entry that a snapshot up to `covered` may include.
+    /// Removes the clients waiting for an entry that a snapshot up to `covered` may include.
     fn take_covered(&mut self, covered: Position) -> Vec<Waiter> {
         let may_hold =
             |(index, term): &(Index, Term)| *index <= covered.index && *term <= covered.term;
@@ -507,7 +506,7 @@ impl Waiters {
         self.take_each(tickets)
     }
 
-    /// Takes out all clients.
+    /// Removes all clients.
     fn take_all(&mut self) -> Vec<(Waiter, Awaited)> {
         let all = std::mem::take(self);
         all.all.into_values().collect()

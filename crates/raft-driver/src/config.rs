@@ -1,21 +1,20 @@
-//! A driver's settings and limits.
+//! The driver's configuration and limits.
 
 use std::time::Duration;
 
 use raft_core::Config;
 use raft_net::codec::{MAX_CHUNK_BYTES, MAX_CONTENT_BYTES, MAX_ENTRIES};
 
-/// The settings of a driver. They do not change while it runs.
+/// The driver's configuration, which is fixed while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverConfig {
-    /// The settings of the protocol, with the node's id and its incarnation, which identifies this
-    /// run of the process.
+    /// The protocol's configuration, including the node's id and incarnation.
     pub raft: Config,
     /// The random id of this node's data directory, which is recorded in the membership
     /// (docs/rules.md, rule 13); `None` if the node has no directory.
     pub storage_id: Option<u64>,
-    /// Removes all other members at the start, without their votes: for a cluster that has
-    /// lost its majority permanently. The other members must have been stopped before.
+    /// Removes all other members at startup, without their votes, to recover a cluster that has
+    /// permanently lost quorum. The other members must be stopped first.
     pub force_new_cluster: bool,
     /// Limits.
     pub limits: DriverLimits,
@@ -25,7 +24,7 @@ pub struct DriverConfig {
 }
 
 impl DriverConfig {
-    /// The protocol's settings with default limits.
+    /// The given protocol configuration, with default limits.
     pub fn new(raft: Config) -> DriverConfig {
         DriverConfig {
             raft,
@@ -37,11 +36,11 @@ impl DriverConfig {
         }
     }
 
-    /// Checks the limits with which messages could be too large for other nodes.
+    /// Checks the limits that could make messages too large for other nodes.
     ///
     /// # Errors
     ///
-    /// The first limit that is out of its range.
+    /// The first limit that is out of range.
     pub(crate) fn check_messages(&self) -> Result<(), InvalidLimit> {
         let (raft, driver) = (&self.raft.limits, &self.limits);
         let bounds = [
@@ -57,40 +56,40 @@ impl DriverConfig {
     }
 }
 
-/// A limit with which messages would be too large for other nodes.
+/// A limit that would make messages too large for other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid configuration: {name} must be from 1 to {most}, not {value}")]
 pub struct InvalidLimit {
     /// The limit's name.
     pub name: &'static str,
-    /// What it was set to.
+    /// The configured value.
     pub value: u64,
     /// The highest valid value.
     pub most: u64,
 }
 
-/// All limits of the driver. The workers' inboxes have none of their own, since these and
-/// [`raft_core::Limits`] bound what can be in them.
+/// The driver's limits. The workers' inboxes need none, since these and [`raft_core::Limits`] bound
+/// their contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverLimits {
-    /// Requests of clients that are pending at the same time.
+    /// Concurrently pending client requests.
     pub admitted_requests: u64,
     /// Bytes of the commands in all pending requests. A single request is admitted whatever its
     /// size.
     pub admitted_bytes: u64,
     /// Bytes in one chunk of a snapshot, from 1 to [`MAX_CHUNK_BYTES`].
     pub snapshot_chunk_bytes: usize,
-    /// Chunks that were sent to one receiver and not acknowledged, at least 1.
+    /// Unacknowledged chunks in flight to one receiver, at least 1.
     pub snapshot_window: usize,
-    /// When the connection breaks during a transfer of a snapshot, the sender asks the receiver for
-    /// its progress after this time, and then repeatedly at this interval until it is connected.
+    /// If the connection breaks during a snapshot transfer, the sender polls the receiver's
+    /// progress at this interval until it has reconnected.
     pub snapshot_retry: Duration,
-    /// If a receiver reports no progress for this time, the sender asks for it.
+    /// If a receiver reports no progress for this long, the sender polls it.
     pub snapshot_stall: Duration,
-    /// How often the sender asks in a row before the transfer fails.
+    /// The number of consecutive polls after which the transfer fails.
     pub snapshot_stalls: u32,
-    /// The state is made durable each time this many bytes of entries were written to the log. So
-    /// only few entries are applied again after a start, and a purge need not wait for the state.
+    /// The state is flushed each time this many bytes of entries have been written to the log. This
+    /// bounds the replay after a restart, and a purge need not wait for the state.
     pub unflushed_bytes: u64,
 }
 

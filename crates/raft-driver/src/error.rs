@@ -1,13 +1,13 @@
-//! The errors that stop a driver, or prevent its start.
+//! Errors that stop a driver or keep it from starting.
 
 use raft_core::{NodeId, Position, RestoreError};
 use raft_storage::StorageError;
 
 use crate::config::InvalidLimit;
 
-/// A write failed, or the state needs entries that cannot be read. After a failed write the
-/// contents of the disk are unknown, so nothing may be acknowledged any more. The process
-/// ends, and waiting clients get the error that the outcome is unknown.
+/// A write failed, or the state machine needs entries that cannot be read. After a failed write the
+/// disk's contents are unknown, so nothing more may be acknowledged. The process exits, and waiting
+/// clients are told that the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// The log cannot be written.
@@ -19,7 +19,7 @@ pub enum Fatal {
     /// The state cannot be written.
     #[error("the state cannot be written: {0}; repair the disk and restart the node")]
     State(StorageError),
-    /// An entry or a snapshot was written by a later version, which this one does not know.
+    /// An entry or a snapshot was written by a newer version, in an unknown format.
     #[error("{0}")]
     Outdated(StorageError),
     /// A received snapshot cannot become this node's newest one, so it cannot be installed.
@@ -27,22 +27,22 @@ pub enum Fatal {
     Snapshots(StorageError),
 }
 
-/// Why a node cannot start from what its disks hold.
+/// Why a node cannot start from its stores.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// With this limit, messages would be too large for other nodes.
+    /// A limit would make messages too large for other nodes.
     #[error(transparent)]
     Limit(#[from] InvalidLimit),
-    /// A disk operation failed, or the contents are damaged.
+    /// A disk operation failed, or data is corrupt.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// Log, state and snapshots contradict each other, or a setting is invalid.
+    /// The log, state and snapshots are inconsistent, or a setting is invalid.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The system refuses to start a thread.
+    /// The operating system could not spawn a thread.
     #[error("a thread cannot be started: {0}; raise the limit of threads")]
     Thread(std::io::Error),
-    /// The state was made from other entries than those in the log.
+    /// The state was built from different entries than those in the log.
     #[error(
         "the state has applied entry {applied}, but the log holds another one there: \
          state and log are not of the same member; remove this member and add it anew"
@@ -51,7 +51,7 @@ pub enum OpenError {
         /// The last entry that the state has applied.
         applied: Position,
     },
-    /// A node that was removed, or has not joined yet, cannot be the start of a new cluster.
+    /// A node that was removed, or has not joined yet, cannot seed a new cluster.
     #[error(
         "no new cluster can be made of member {0:x}: it is no member by its own log, for it was \
          removed or has not caught up since it was added; take another member's directory"

@@ -1,10 +1,9 @@
-//! The fetch worker: reads old entries, sends snapshots and receives them.
+//! The fetch worker: reads old entries, and sends and receives snapshots.
 //!
-//! These operations are slow, and must not delay the other workers. Old entries are read for peers
-//! that are behind and, after a start, for a state that is behind the log. A run performs one task
-//! from the inbox and then sends one chunk of each transfer. So a long transfer delays the other
-//! tasks little. Snapshots of this node's state are written by another worker, the [snapshot
-//! worker](crate::snapshot_worker).
+//! These operations are slow and must not delay the other workers. Old entries are read for lagging
+//! peers and, after a restart, for a state machine that is behind the log. A run performs one task
+//! from the inbox and then sends one chunk of each transfer, so a long transfer barely delays other
+//! tasks. This node's own snapshots are written by the [snapshot worker](crate::snapshot_worker).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,18 +19,18 @@ use crate::config::DriverLimits;
 use crate::error::Fatal;
 use crate::queues::{FetchInbox, FetchItem, Notice, Output};
 
-/// After each failed transfer to a peer, the pause before the next one is longer, up to this many
-/// times the first pause.
+/// The backoff grows with each failed transfer to a peer, up to this multiple of the initial
+/// backoff.
 const MAX_PAUSE_FACTOR: u32 = 64;
 
-/// Reads the log; owns the transfers of snapshots.
+/// Reads the log and owns the snapshot transfers.
 pub struct FetchWorker {
     reader: Arc<dyn LogReader>,
     snapshots: Arc<dyn SnapshotStore>,
     limits: DriverLimits,
     sending: BTreeMap<NodeId, Sending>,
-    /// The peers to which the last transfer failed, and until when no new transfer to them begins.
-    /// If a peer's disk is full, it will still be full in a moment.
+    /// The peers whose last transfer failed, and when their backoff ends. A peer whose disk is full
+    /// will still be full a moment later.
     failed_peers: BTreeMap<NodeId, (Backoff, Time)>,
     received: ReceivedSnapshots,
     failed: bool,
@@ -68,8 +67,8 @@ impl FetchWorker {
     ///
     /// # Errors
     ///
-    /// If entries that the state lacks cannot be read. After any other failure of a disk there
-    /// is a [`Notice`], and the operation can be tried again.
+    /// If entries that the state machine needs cannot be read. Any other disk failure produces a
+    /// [`Notice`], and the operation can be retried.
     pub fn run<R>(
         &mut self,
         now: Time,
@@ -92,8 +91,8 @@ impl FetchWorker {
             FetchItem::Read { id, epoch, first, last, max_bytes, for_state } => {
                 let entries = match self.reader.read(first, last, max_bytes) {
                     Ok(entries) => Some(entries),
-                    // Either the entries were purged since the request; then the leader sends a
-                    // snapshot. Or a snapshot was installed since then; then they are not needed.
+                    // Either the entries were purged in the meantime, and the leader sends a
+                    // snapshot, or a snapshot was installed and they are no longer needed.
                     Err(StorageError::Missing { .. }) => None,
                     Err(error) if for_state => {
                         self.failed = true;
@@ -242,8 +241,8 @@ impl FetchWorker {
 
 /// The transfer of a snapshot to one peer.
 ///
-/// Chunks are kept until the receiver acknowledges them. So after a broken connection the
-/// transfer continues from the receiver's progress, without reading the snapshot again:
+/// Chunks are buffered until the receiver acknowledges them, so after a broken connection the
+/// transfer resumes from the receiver's progress without rereading the snapshot:
 ///
 /// ```text
 ///   chunks   ══════════│ kept, not acknowledged │─ ─ ─ ─ ─ ─
@@ -260,8 +259,8 @@ struct Sending {
     next: u64,
     /// The last chunk was read.
     has_ended: bool,
-    /// The receiver's progress is unknown. The header, which asks for it, was sent or will be sent
-    /// at `ask_at`. Until the answer no chunk is sent.
+    /// The receiver's progress is unknown. The header, which polls it, was sent or will be sent at
+    /// `ask_at`. No chunk is sent until the receiver responds.
     is_asking: bool,
     /// The connection broke since the receiver last reported its progress.
     is_broken: bool,
@@ -269,7 +268,7 @@ struct Sending {
     ask_at: Time,
     /// When the receiver has been silent for too long.
     stalls_at: Time,
-    /// How often in a row the receiver was silent for too long.
+    /// The number of consecutive stalls.
     stalls: u32,
 }
 
@@ -310,7 +309,7 @@ impl Sending {
         }
     }
 
-    /// When to ask the receiver for its progress if it reports nothing before.
+    /// When to poll the receiver's progress, unless it reports first.
     fn wakes_at(&self) -> Time {
         self.ask_at.min(self.stalls_at)
     }
@@ -322,9 +321,8 @@ impl Sending {
         (self.to, Frame::new(FrameBody::SnapshotHeader(self.header.clone())))
     }
 
-    /// Handles a broken connection. Chunks may be lost, so the receiver is asked for its progress,
-    /// but only after a moment, since it may be unreachable now. A broken connection does not count
-    /// as a stall.
+    /// Handles a broken connection. Chunks may be lost, so the receiver's progress is polled, after
+    /// a backoff since it may be unreachable now. A broken connection does not count as a stall.
     fn on_lost(&mut self, now: Time, limits: &DriverLimits) {
         self.is_asking = true;
         self.is_broken = true;
@@ -355,14 +353,14 @@ impl Sending {
             return FAILED;
         }
         if progress.chunks < acknowledged {
-            // This is an old report that came late, and is ignored. But if it answers a header, the
-            // receiver has lost chunks that it had acknowledged, and a new transfer is needed.
+            // A delayed report is ignored. But in response to a header, it means that the receiver
+            // has lost acknowledged chunks, and a new transfer is needed.
             return if self.is_asking { FAILED } else { TransferState::Running };
         }
         let done = (progress.chunks - acknowledged) as usize;
         self.kept.drain(..done);
-        // If a receiver was asked and has no new chunks, chunks were lost: they are sent again. If
-        // it has new chunks, it is only slow, and duplicates would delay it further.
+        // If a polled receiver has no new chunks, some were lost and are resent. If it has new
+        // chunks, it is merely slow, and duplicates would delay it further.
         let is_lost = self.is_broken || (self.is_asking && done == 0);
         self.sent = if is_lost { 0 } else { self.sent.saturating_sub(done) };
         if done > 0 || self.is_asking {
@@ -399,8 +397,8 @@ impl Sending {
     }
 }
 
-/// The snapshot that is being received, and those for which the protocol ([`raft_core::Raft`]) has
-/// not decided yet whether to install them.
+/// The snapshot being received, and those that the core ([`raft_core::Raft`]) has not yet decided
+/// to install or discard.
 #[derive(Default)]
 struct ReceivedSnapshots {
     current: Option<Receiving>,

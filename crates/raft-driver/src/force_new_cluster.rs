@@ -1,4 +1,4 @@
-//! A new cluster of one member, for a cluster whose majority is lost permanently.
+//! Disaster recovery: turns one member into a new cluster after quorum is permanently lost.
 //!
 //! The member appends one entry to its log, as if it had been elected in the next term: a
 //! membership in which it is the only voter and all others are removed.
@@ -12,18 +12,18 @@
 //!
 //! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
 //!   not, their clients got the error that the outcome is unknown.
-//! - **The ids of the cluster and of the member stay.** The ids of the other members are never
-//!   used again: a node that comes back with an old directory is rejected as removed.
-//! - **After a crash** the log has the entry or not. Without it, the node is still a member
-//!   of the old cluster, and the start can be repeated.
+//! - **The cluster id and the member's id are kept.** The other members' ids are never reused: a
+//!   node that comes back with an old directory is rejected as removed.
+//! - **The change is atomic.** After a crash the log either has the entry or not. Without it, the
+//!   node is still a member of the old cluster, and the start can be repeated.
 
 use raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
 use raft_storage::{LogStore, LogWrite};
 
 use crate::error::OpenError;
 
-/// Makes `own` the only member, if it is not. `saved` is what was found in the log, and is
-/// brought up to date.
+/// Makes `own` the only member, unless it already is. Updates `saved`, the recovered state, to
+/// match.
 pub(crate) fn force_new_cluster(
     log: &mut dyn LogStore,
     saved: &mut Saved,
@@ -48,7 +48,7 @@ pub(crate) fn force_new_cluster(
     Ok(())
 }
 
-/// The membership with `own` as the only member; `None` if it is no member now.
+/// The membership with `own` as the only member; `None` if it is not currently a member.
 fn sole_member(membership: &Membership, own: NodeId) -> Option<Membership> {
     let member = membership.members.get(&own)?.clone();
     let others = membership.members.keys().filter(|id| **id != own);

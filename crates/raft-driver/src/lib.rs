@@ -1,12 +1,11 @@
-//! Performs what the protocol requires: writes to disks, messages to peers, answers to clients. The
-//! protocol itself is in the crate `raft_core`, called the core here. It takes events and returns
-//! effects, which this crate performs.
+//! Performs the effects of the Raft protocol: disk writes, messages to peers and responses to
+//! clients. The protocol itself is in `raft_core` ("the core"), which takes events and returns
+//! effects.
 //!
-//! Five workers do this. Each is a struct with a method `run`, which handles the worker's inbox
-//! and returns the results in an [`Output`]. The output is then moved to the inboxes of the other
-//! workers, to peers and to clients. There are no threads, clocks or sockets here. A node runs the
-//! workers on threads. A test runs them in any order, and can simulate a crash between any two
-//! runs.
+//! The work is split among five workers. Each is a struct whose `run` method processes its inbox
+//! and returns the results in an [`Output`], which is then routed to other workers, peers and
+//! clients. The crate has no threads, clocks or sockets. A node runs the workers on threads; a test
+//! runs them in any order, and can simulate a crash between any two runs.
 //!
 //! ```text
 //!   clients, peers, clock ─▶ ┌──────┐ ─ frames, answers ─▶
@@ -62,8 +61,8 @@ pub use error::{Fatal, OpenError};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 
-/// All workers of a node with their inboxes, for the simulator, for tests, and for a node in
-/// a single thread. Its owner runs the workers, in any order.
+/// All of a node's workers and their inboxes, for the simulator, tests and single-threaded nodes.
+/// The owner runs the workers in any order.
 pub struct Driver<S: StateMachine> {
     workers: Workers<S>,
     inboxes: Inboxes,
@@ -71,16 +70,16 @@ pub struct Driver<S: StateMachine> {
     output: Output<S::Reply>,
     /// The outputs of runs that have begun and not ended, by worker.
     begun: [Option<Output<S::Reply>>; Worker::ALL.len()],
-    /// A worker has failed, or the driver was closed. No worker runs any more.
+    /// A worker failed or the driver was closed, so no worker runs again.
     has_ended: bool,
 }
 
 impl<S: StateMachine> Driver<S> {
-    /// Opens a node from what its disks hold.
+    /// Opens a node from its stores.
     ///
     /// # Errors
     ///
-    /// As those of [`Workers::open`].
+    /// See [`Workers::open`].
     pub fn open(
         config: &DriverConfig,
         stores: Stores<S>,
@@ -98,8 +97,8 @@ impl<S: StateMachine> Driver<S> {
         Ok((driver, found))
     }
 
-    /// Accepts a client's request. It gets exactly one answer: a timeout error, if there is no
-    /// other answer before `deadline`.
+    /// Accepts a client request. It gets exactly one response, at the latest a timeout error at
+    /// `deadline`.
     ///
     /// # Errors
     ///
@@ -107,7 +106,7 @@ impl<S: StateMachine> Driver<S> {
     ///
     /// # Panics
     ///
-    /// If a request with this number is pending.
+    /// If a request with this id is already pending.
     pub fn submit(
         &mut self,
         call: CallId,
@@ -119,7 +118,7 @@ impl<S: StateMachine> Driver<S> {
         Ok(())
     }
 
-    /// Accepts an event of the transport.
+    /// Accepts a transport event.
     pub fn deliver(&mut self, event: TransportEvent) {
         self.inboxes.raft.peers.push_back(event);
     }
@@ -139,7 +138,7 @@ impl<S: StateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// If a write failed. Then all waiting clients have an answer, and no worker runs any more.
+    /// If a write fails. All waiting clients then get a response, and no worker runs again.
     pub fn run(&mut self, worker: Worker, now: Time) -> Result<(), Fatal> {
         if !self.can_run(worker) {
             return Ok(());
@@ -149,13 +148,13 @@ impl<S: StateMachine> Driver<S> {
         self.route_after(result.map(drop))
     }
 
-    /// Begins a run that takes time. The work is done immediately, but the output is kept back
-    /// until [`Driver::end`]. Until then the other workers can run, and this one cannot. This
-    /// simulates a worker thread that waits for its disk.
+    /// Begins a slow run, to simulate a worker thread that waits for its disk. The work is done
+    /// immediately, but the output is withheld until [`Driver::end`]. Until then only the other
+    /// workers can run.
     ///
     /// # Errors
     ///
-    /// As those of [`Driver::run`].
+    /// See [`Driver::run`].
     pub fn begin(&mut self, worker: Worker, now: Time) -> Result<(), Fatal> {
         if !self.can_run(worker) {
             return Ok(());
@@ -166,7 +165,7 @@ impl<S: StateMachine> Driver<S> {
         self.route_after(result.map(drop))
     }
 
-    /// Ends the run that a worker has begun, if it has, and routes its output.
+    /// Ends the worker's slow run, if any, and routes its output.
     pub fn end(&mut self, worker: Worker) {
         if let Some(mut output) = self.begun[worker as usize].take() {
             output.route(&mut self.inboxes);
@@ -184,12 +183,12 @@ impl<S: StateMachine> Driver<S> {
         Worker::ALL.into_iter().any(|worker| self.can_do_idle_work(worker))
     }
 
-    /// Lets the log store and the state machine do background work. To be called when there was no
-    /// input for a moment.
+    /// Lets the log store and the state machine do background work. Call this when input has
+    /// briefly stopped.
     ///
     /// # Errors
     ///
-    /// As those of [`Driver::run`].
+    /// See [`Driver::run`].
     pub fn idle(&mut self) -> Result<(), Fatal> {
         let mut result = Ok(());
         for worker in Worker::ALL {
@@ -200,8 +199,8 @@ impl<S: StateMachine> Driver<S> {
         self.route_after(result)
     }
 
-    /// Makes log and state durable and answers all clients that still wait. In an orderly stop,
-    /// this is the last call before the driver is dropped.
+    /// Makes the log and the state durable, and responds to all waiting clients. In a graceful
+    /// shutdown, this is the last call before the driver is dropped.
     ///
     /// # Errors
     ///
@@ -222,8 +221,8 @@ impl<S: StateMachine> Driver<S> {
         !self.output.outgoing.is_empty()
     }
 
-    /// Returns the output for peers, clients and operators since the last call. Requests with an
-    /// answer are no longer pending.
+    /// Returns the output for peers, clients and operators since the last call. Requests with a
+    /// response are no longer pending.
     pub fn take_outgoing(&mut self) -> Outgoing<S::Reply> {
         let outgoing = std::mem::take(&mut self.output.outgoing);
         for answer in &outgoing.answers {
@@ -233,7 +232,7 @@ impl<S: StateMachine> Driver<S> {
         outgoing
     }
 
-    /// A copy of the core's state.
+    /// A copy of the core's status.
     pub fn status(&self) -> Status {
         self.workers.raft.status()
     }
@@ -256,7 +255,7 @@ impl<S: StateMachine> Driver<S> {
         })
     }
 
-    /// How many requests have no answer yet.
+    /// The number of requests without a response.
     pub fn pending_calls(&self) -> u64 {
         self.calls.count()
     }
@@ -278,8 +277,8 @@ impl<S: StateMachine> Driver<S> {
         result
     }
 
-    /// Answers all waiting clients with the error that the node stops. From now on nothing is
-    /// acknowledged: the output of the last run does not reach the other workers.
+    /// Fails all waiting clients because the node is stopping. Nothing is acknowledged from now on:
+    /// the output of the last run never reaches the other workers.
     fn abandon(&mut self) {
         self.has_ended = true;
         self.begun = Default::default();
@@ -306,7 +305,7 @@ pub enum Worker {
 }
 
 impl Worker {
-    /// All of them.
+    /// All workers.
     pub const ALL: [Worker; 5] =
         [Worker::Raft, Worker::Log, Worker::Apply, Worker::Fetch, Worker::Snapshot];
 }
@@ -325,12 +324,12 @@ pub struct Workers<S: StateMachine> {
     pub snapshot: SnapshotWorker,
 }
 
-/// What was found on the disks at the start, and what was repaired.
+/// What recovery found and repaired at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     /// Whether a crash had interrupted the installation of a snapshot. It is complete now.
     pub finished_install: bool,
-    /// The bytes of an incomplete last group of writes that the log store cut off. Such a group was
+    /// The size of an incomplete last write group that the log store truncated. Such a group was
     /// never synced.
     pub cut_off_bytes: u64,
     /// The log begins after this position.
@@ -342,12 +341,12 @@ pub struct Found {
 }
 
 impl<S: StateMachine> Workers<S> {
-    /// Opens a node from what its disks hold. Also returns what was found there.
+    /// Opens a node from its stores, and reports what recovery found.
     ///
     /// # Errors
     ///
-    /// If a setting is invalid, a disk operation fails, or the contents of the disks contradict
-    /// each other; see [`recovery`].
+    /// If a setting is invalid, a disk operation fails, or the stores are inconsistent; see
+    /// [`recovery`](crate::recovery).
     pub fn open(
         config: &DriverConfig,
         mut stores: Stores<S>,
@@ -400,8 +399,8 @@ impl<S: StateMachine> Workers<S> {
     }
 }
 
-/// What all workers have in common, so that the [`Driver`] and threads run them in the same way.
-/// Each worker uses only its own inbox.
+/// The interface of all workers, so that the [`Driver`] and threads run them the same way. Each
+/// worker uses only its own inbox.
 pub(crate) trait AnyWorker<R>: Send {
     /// Whether a run would do something now.
     fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool;
@@ -410,14 +409,14 @@ pub(crate) trait AnyWorker<R>: Send {
     ///
     /// # Errors
     ///
-    /// If the node must stop. The worker does nothing more then.
+    /// If the node must stop. The worker does no further work.
     fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal>;
 
-    /// Runs the worker if it has work. Returns whether it had.
+    /// Runs the worker if it has work, and returns whether it ran.
     ///
     /// # Errors
     ///
-    /// As those of [`AnyWorker::run`].
+    /// See [`AnyWorker::run`].
     fn run_if_ready(
         &mut self,
         now: Time,
@@ -441,25 +440,25 @@ pub(crate) trait AnyWorker<R>: Send {
         false
     }
 
-    /// Does background work. Called when there was no input for a moment.
+    /// Does background work when input has briefly stopped.
     ///
     /// # Errors
     ///
-    /// As those of [`AnyWorker::run`].
+    /// See [`AnyWorker::run`].
     fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
         Ok(())
     }
 
-    /// Makes everything durable, before an orderly stop.
+    /// Makes everything durable before a graceful shutdown.
     ///
     /// # Errors
     ///
-    /// As those of [`AnyWorker::run`].
+    /// See [`AnyWorker::run`].
     fn close(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
         Ok(())
     }
 
-    /// Answers all clients that wait at this worker, because the node stops.
+    /// Fails all clients waiting at this worker, because the node is stopping.
     fn abandon(&mut self, _inboxes: &mut Inboxes, _out: &mut Output<R>) {}
 }
 

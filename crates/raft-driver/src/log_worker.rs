@@ -1,14 +1,14 @@
 //! The log worker: performs the writes to the log, in order.
 //!
-//! A run performs all writes in the inbox as one group with one sync, and reports the sequence
-//! number of the last write as persisted. The installation of a snapshot ends the group
-//! (docs/rules.md, rule 9): the writes before it are synced, the snapshot becomes the newest one,
-//! and the log is reset to begin after it. That is quick, since the apply worker replaces the state
-//! later. If the node crashes in between, [`recovery`](crate::recovery) completes the installation.
+//! A run performs all writes in the inbox as one group with one fsync (group commit), and reports
+//! the last sequence number as persisted. Installing a snapshot ends the group (docs/rules.md, rule
+//! 9): the earlier writes are synced, the snapshot becomes the newest one, and the log is reset to
+//! begin after it. That is quick, since the apply worker replaces the state later. If the node
+//! crashes in between, [`recovery`](crate::recovery) completes the installation.
 //!
-//! The worker also counts the bytes of entries that were written since the state was last made
-//! durable. Above a limit it asks the apply worker to make the state durable. The apply worker
-//! answers with a new purge bound: the index up to which entries may be deleted from the log.
+//! The worker also counts the bytes of entries written since the state was last flushed. Above a
+//! limit it asks the apply worker for a flush, and gets back a new purge bound: the index up to
+//! which entries may be deleted from the log.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
 pub struct LogWorker {
     store: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
-    /// A write failed; nothing is written any more.
+    /// A write failed, so nothing more is written.
     has_failed: bool,
     /// The last write that was performed.
     last: WriteSeq,
@@ -34,11 +34,11 @@ pub struct LogWorker {
     unflushed_bytes: u64,
     /// Above this many bytes, the state must be made durable.
     unflushed_limit: u64,
-    /// The apply worker was asked to make the state durable and has not answered.
+    /// A flush was requested from the apply worker and has not completed.
     is_flush_requested: bool,
-    /// The log store has not recorded yet where the log ends; see [`LogStore::idle`]. Without this
-    /// record, damage to the end of the log would not be detected. True at a start, since the last
-    /// process may have ended without the record.
+    /// The log store has not yet recorded where the log ends; see [`LogStore::idle`]. Without that
+    /// record, corruption at the end of the log would go undetected. True at startup, since the
+    /// previous process may have exited without writing the record.
     is_end_unrecorded: bool,
     /// The last commit index that was passed to [`LogStore::note_committed`].
     noted_commit: Index,
@@ -47,8 +47,8 @@ pub struct LogWorker {
 }
 
 impl LogWorker {
-    /// A worker for a store that was just opened. `purge_bound` says how far the log may be purged
-    /// at the start. `unflushed_limit` is
+    /// A worker for a freshly opened store. `purge_bound` is the initial purge bound, and
+    /// `unflushed_limit` is
     /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
     pub fn new(
         store: Box<dyn LogStore>,
@@ -95,7 +95,7 @@ impl LogWorker {
     ///
     /// # Errors
     ///
-    /// If a write fails. The worker does nothing more then.
+    /// If a write fails. The worker does no further work.
     ///
     /// # Panics
     ///
@@ -112,12 +112,12 @@ impl LogWorker {
         self.write_waiting(inbox, out)
     }
 
-    /// Lets the log store record the end of the log and the commit index. To be called when there
-    /// was no write for a moment, since a call after each write would be slow.
+    /// Lets the log store record the end of the log and the commit index. Call this when writes
+    /// have briefly stopped, since doing it after every write would be slow.
     ///
     /// # Errors
     ///
-    /// As those of [`LogWorker::run`].
+    /// See [`LogWorker::run`].
     pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
         if self.has_failed {
             return Ok(());
@@ -178,8 +178,8 @@ impl LogWorker {
         Ok(())
     }
 
-    /// Resets the log to begin after a received snapshot. Before that, the snapshot becomes the
-    /// newest one. So there is always a snapshot up to where the log begins.
+    /// Resets the log to begin after a received snapshot. The snapshot is promoted first, so that a
+    /// snapshot always covers everything before the log.
     fn install(&mut self, from: NodeId, id: TransferId, meta: SnapshotMeta) -> Result<(), Fatal> {
         let reset = [LogWrite::Reset(meta)];
         if has_planted_bug!(self, ResetsLogFirst) {
@@ -192,8 +192,8 @@ impl LogWorker {
         if has_planted_bug!(self, ResetsLogFirst) { Ok(()) } else { self.write(&reset) }
     }
 
-    /// Passes the commit index to the log store. So the next start knows it before there is a
-    /// leader.
+    /// Passes the commit index to the log store, so that it is known after a restart even before
+    /// there is a leader.
     fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
         if inbox.committed <= self.noted_commit {
             return Ok(());

@@ -1,15 +1,15 @@
-//! The workers' inboxes and outputs, and how an output is moved to the inboxes.
+//! The workers' inboxes and outputs, and the routing between them.
 //!
 //! ```text
 //!   worker ── run ─▶ Output ── route ─▶ Inboxes of the other workers
 //!                      └─ outgoing: frames, answers, notices
 //! ```
 //!
-//! A frame is a message to another node. A [`Ticket`] is this node's number for a client's request.
+//! A frame is a message to another node. A [`Ticket`] is this node's id for a client request.
 //!
-//! The [`Driver`](crate::Driver) has one set of inboxes. On a node with threads, the threads share
-//! one set, and each thread also has a set of its own. Before a thread runs its workers, it moves
-//! their input from the shared set to its own ([`Inboxes::take_input`]).
+//! The [`Driver`](crate::Driver) has one set of inboxes. On a threaded node, the threads share one
+//! set, and each also has a private set. Before running its workers, a thread moves their input
+//! from the shared set to its private one ([`Inboxes::take_input`]).
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,19 +30,19 @@ use crate::request::{Answer, Request, Waiter};
 /// The input of the Raft worker. It handles the fields in this order.
 #[derive(Debug, Default)]
 pub struct RaftInbox {
-    /// Requests that the apply worker has answered.
+    /// Requests that the apply worker has completed.
     pub answered: Vec<Ticket>,
-    /// What the other workers have completed.
+    /// Completions from the other workers.
     pub completions: VecDeque<Event>,
-    /// Events of the transport.
+    /// Transport events.
     pub peers: VecDeque<TransportEvent>,
-    /// Requests of clients.
+    /// Client requests.
     pub requests: VecDeque<Request>,
 }
 
 impl RaftInbox {
-    /// The input at a start: one wake-up, since the protocol may have effects immediately. For
-    /// example, it lets the state machine apply entries that are known to be committed.
+    /// The input at startup: one wake-up, since the core may have effects immediately, such as
+    /// applying entries that are known to be committed.
     pub fn at_start() -> RaftInbox {
         RaftInbox { completions: [Event::Wakeup].into(), ..RaftInbox::default() }
     }
@@ -63,12 +63,12 @@ pub struct LogInbox {
     pub purge_bounds: VecDeque<PurgeBound>,
     /// Writes, in order.
     pub writes: VecDeque<Write>,
-    /// Entries up to this index are committed, and durable on this node. The log store records it
-    /// with the next write or in a pause.
+    /// Entries up to this index are committed, and durable on this node. The log store records the
+    /// index with the next write or when idle.
     pub committed: Index,
 }
 
-/// How far the log may be purged: up to the lower one of the two indexes.
+/// How far the log may be purged: up to the lower of the two indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeBound {
     /// The last entry that is durable in the state.
@@ -102,17 +102,17 @@ pub struct ApplyInbox {
 pub enum ApplyItem {
     /// Apply these committed entries.
     Entries(Vec<Entry>),
-    /// Answer this client when the entry at this position is applied.
+    /// Respond to this client once the entry at this position is applied.
     AwaitPosition {
         /// The entry.
         position: Position,
         /// The client.
         waiter: Waiter,
     },
-    /// Answer this client when the entry with its ticket is applied, or one of a later term than
-    /// this one, in which the write was forwarded.
+    /// Respond to this client once the entry with its ticket is applied, or an entry from a later
+    /// term than the given one, in which the write was forwarded.
     AwaitForwarded(Waiter, Term),
-    /// Answer this client when the index is applied.
+    /// Respond to this client once the index is applied.
     AwaitRead {
         /// The index.
         index: Index,
@@ -150,15 +150,15 @@ pub struct FetchInbox {
 pub enum FetchItem {
     /// Read entries; see [`raft_core::Effect::Fetch`].
     Read {
-        /// The number of this read, for the answer.
+        /// The id of this read, echoed in the result.
         id: u64,
-        /// The log's epoch, for the answer. It rises when entries are replaced.
+        /// The log's epoch, echoed in the result. It increases when entries are replaced.
         epoch: u64,
         /// The first index.
         first: Index,
         /// The last index.
         last: Index,
-        /// The most bytes to read. The first entry is read even if it is larger.
+        /// The maximum number of bytes to read. The first entry is read even if it is larger.
         max_bytes: u64,
         /// Whether this node's state machine needs them. It cannot continue without them.
         for_state: bool,
@@ -226,15 +226,15 @@ impl fmt::Debug for PreparedSnapshot {
 /// The inboxes of all workers.
 #[derive(Debug, Default)]
 pub struct Inboxes {
-    /// Of the Raft worker.
+    /// The Raft worker's inbox.
     pub raft: RaftInbox,
-    /// Of the log worker.
+    /// The log worker's inbox.
     pub log: LogInbox,
-    /// Of the apply worker.
+    /// The apply worker's inbox.
     pub apply: ApplyInbox,
-    /// Of the fetch worker.
+    /// The fetch worker's inbox.
     pub fetch: FetchInbox,
-    /// Of the snapshot worker.
+    /// The snapshot worker's inbox.
     pub snapshot: SnapshotInbox,
 }
 
@@ -260,7 +260,8 @@ impl Inboxes {
     }
 }
 
-/// Moves all items. Other threads wait for this, so if `to` is empty, the queues are only swapped.
+/// Moves all items. Other threads are blocked meanwhile, so the queues are swapped if `to` is
+/// empty.
 fn append<T>(to: &mut VecDeque<T>, from: &mut VecDeque<T>) {
     if to.is_empty() { std::mem::swap(to, from) } else { to.append(from) }
 }
@@ -277,7 +278,7 @@ pub struct Output<R> {
     pub purge_bounds: Vec<PurgeBound>,
     /// For [`LogInbox::writes`].
     pub writes: Vec<Write>,
-    /// For [`LogInbox::committed`], if it rose.
+    /// For [`LogInbox::committed`], if it advanced.
     pub committed: Option<Index>,
     /// For [`ApplyInbox::items`].
     pub apply: Vec<ApplyItem>,
@@ -354,17 +355,16 @@ pub struct Outgoing<R> {
     pub frames: Vec<(NodeId, Frame)>,
     /// Peers for which the transport must check whether their processes still exist.
     pub probes: Vec<NodeId>,
-    /// Answers to clients.
+    /// Responses to clients.
     pub answers: Vec<Answer<R>>,
     /// Events for logs and metrics.
     pub notices: Vec<Notice>,
-    /// The node must stop and not start again. Before that it applies and sends what is already in
-    /// the queues.
+    /// The node must stop and not restart. It first applies and sends what is already queued.
     pub stop: Option<StopReason>,
 }
 
 impl<R> Outgoing<R> {
-    /// Whether there is nothing.
+    /// Whether there is no output.
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
             && self.probes.is_empty()
@@ -445,7 +445,7 @@ pub enum Notice {
     RoundTrip {
         /// The peer.
         peer: NodeId,
-        /// The time.
+        /// The round-trip time.
         took: Duration,
     },
     /// A snapshot of this node's state is complete.
@@ -460,7 +460,7 @@ pub enum Notice {
     },
     /// See [`raft_core::Effect::NeedsAnotherSnapshot`].
     NeedsAnotherSnapshot(NodeId),
-    /// A disk operation failed, and can be tried again.
+    /// A disk operation failed, and can be retried.
     Failed {
         /// What was attempted.
         what: &'static str,

@@ -1,24 +1,24 @@
 //! The Raft worker: runs the protocol.
 //!
-//! The protocol is in [`raft_core::Raft`], called the core here. A step gives the core an event,
-//! and the core returns effects. This worker sends them to the other workers, to peers and to
-//! clients. Each request has a number, its [`Ticket`], which the core returns with the answer.
+//! The protocol is [`raft_core::Raft`], "the core". Each step passes the core an event, and this
+//! worker routes the resulting effects to other workers, peers and clients. Each request has a
+//! [`Ticket`], which the core returns with the response.
 //!
-//! A run handles all input, in this order: completions of the other workers, messages of peers,
-//! requests of clients, and the timers last. After a pause of the process all timers are due
-//! immediately, but a message in the inbox may show that there is still a leader (docs/rules.md,
-//! rule 14). The worker does no I/O and never blocks.
+//! A run handles all input in this order: completions from other workers, messages from peers,
+//! client requests, and finally timers. After a process pause all timers are due at once, but a
+//! message in the inbox may show that there is still a leader (docs/rules.md, rule 14). The worker
+//! does no I/O and never blocks.
 //!
 //! # Writes
 //!
-//! A leader proposes a client's write. The core returns the position of the entry in the log, and
-//! the apply worker answers the client when that entry is applied. Any other node forwards the
-//! write to the leader with an id. It answers the client when it has itself applied the entry with
-//! that id, so that the client can read its own write on this node (docs/rules.md, rule 11).
+//! A leader proposes a client's write. The core returns the entry's position in the log, and the
+//! apply worker responds to the client once that entry is applied. Any other node forwards the
+//! write to the leader with an id, and responds once it has applied the entry with that id itself.
+//! This gives the client read-your-writes on this node (docs/rules.md, rule 11).
 //!
-//! A write is forwarded only once, since the leader may have accepted it even if it is lost. It
-//! names a term, and only the leader of that term accepts it. So if an entry of a later term is
-//! applied first, the write will never be, and the caller may send it again.
+//! A write is forwarded only once, since the leader may have accepted a write that seems lost. The
+//! write names a term, and only that term's leader accepts it. If an entry of a later term is
+//! applied first, the write will never be applied, and the caller may safely retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,9 +41,9 @@ use crate::request::{
 /// Owns the core, and the requests that wait for it.
 pub struct RaftWorker {
     raft: Raft,
-    /// A buffer that all steps use.
+    /// A buffer reused by all steps.
     effects: Effects,
-    /// This node, and this run of its process.
+    /// This node's id and incarnation.
     own: (NodeId, Incarnation),
     election_timeout: Duration,
     role: RoleName,
@@ -60,14 +60,13 @@ pub struct RaftWorker {
     newest_round: (Term, Round),
     /// The node must stop. The core gets no more requests.
     is_stopping: bool,
-    /// When the core's next timer is due. Kept here because it is read far more often than it
-    /// changes.
+    /// When the core's next timer is due. Cached, since it is read far more often than it changes.
     core_wakeup: Time,
 }
 
 impl RaftWorker {
-    /// A worker for a core that was just restored. `storage_id` is that of this
-    /// node's data directory, if it has one.
+    /// A worker for a freshly restored core. `storage_id` identifies this node's data directory, if
+    /// it has one.
     pub fn new(raft: Raft, config: &raft_core::Config, storage_id: Option<u64>) -> RaftWorker {
         let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
         let core_wakeup = raft.next_wakeup();
@@ -104,7 +103,7 @@ impl RaftWorker {
         self.core_wakeup.min(self.requests.next_deadline())
     }
 
-    /// A copy of the core's state.
+    /// A copy of the core's status.
     pub fn status(&self) -> Status {
         self.raft.status()
     }
@@ -118,7 +117,7 @@ impl RaftWorker {
     ///
     /// # Panics
     ///
-    /// If another worker breaks the contract of the core; see [`Raft::step`].
+    /// If another worker violates the core's contract; see [`Raft::step`].
     pub fn run<R>(&mut self, now: Time, inbox: &mut RaftInbox, out: &mut Output<R>) {
         inbox.answered.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
         while let Some(event) = inbox.completions.pop_front() {
@@ -142,8 +141,8 @@ impl RaftWorker {
         }
     }
 
-    /// Answers all clients that wait here, because the node stops. The apply worker answers
-    /// those that wait there.
+    /// Fails all clients waiting here, because the node is stopping. The apply worker fails its
+    /// own.
     pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
         let stopping = RequestError::NotDone(NotDone::Stopping);
         for Request { call, .. } in inbox.requests.drain(..) {
@@ -221,8 +220,8 @@ impl RaftWorker {
         }
     }
 
-    /// Rejects the forwarded writes of other terms than the current one, and returns the rest. To be
-    /// called after all messages of a run, since they can change the term.
+    /// Rejects forwarded writes from any term but the current one, and returns the rest. Call this
+    /// after all messages of a run, since they can change the term.
     fn reject_other_terms<R>(
         &mut self,
         now: Time,
@@ -242,7 +241,7 @@ impl RaftWorker {
     }
 
     /// Handles the leader's rejection of a forwarded write. An acceptance needs no handling: the
-    /// client is answered when the entry is applied.
+    /// client gets its response when the entry is applied.
     fn on_forward_reply<R>(
         &mut self,
         from: NodeId,
@@ -261,8 +260,8 @@ impl RaftWorker {
         }
     }
 
-    /// Handles all requests. The commands, with those that peers have forwarded, are proposed
-    /// together, so that they share one write to the log and one sync.
+    /// Handles all requests. Local and forwarded commands are proposed as one batch, so that they
+    /// share one log write and one fsync.
     fn handle_requests<R>(
         &mut self,
         now: Time,
@@ -322,7 +321,7 @@ impl RaftWorker {
     }
 
     /// Forwards a write to the leader, once (docs/rules.md, rule 11). The client is registered
-    /// before the frame is sent. So it is registered before the entry is applied.
+    /// before the frame is sent, and thus before the entry is applied.
     fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
         let Some(leader) = self.leader else {
             let error = RequestError::NotDone(NotDone::NoLeader);
@@ -337,7 +336,7 @@ impl RaftWorker {
         out.outgoing.frames.push((leader, Frame::new(body)));
     }
 
-    /// Answers the requests whose deadline has come.
+    /// Fails the requests whose deadline has passed.
     fn expire<R>(&mut self, now: Time, out: &mut Output<R>) {
         while let Some(ticket) = self.requests.take_expired(now) {
             let (client, error) = match self.requests.take(ticket) {
@@ -381,7 +380,7 @@ impl RaftWorker {
         self.effects = effects;
     }
 
-    /// Sends an effect to the worker, peer or client that it is for.
+    /// Routes an effect to its worker, peer or client.
     fn handle_effect<R>(&mut self, now: Time, effect: Effect, out: &mut Output<R>) {
         match effect {
             Effect::Persist(write) => out.writes.push(write),
@@ -432,8 +431,8 @@ impl RaftWorker {
         }
     }
 
-    /// Reports the beginning of a round of heartbeats. Later heartbeats have the same round number
-    /// until the core begins another round.
+    /// Reports the start of a heartbeat round. Later heartbeats carry the same round number until
+    /// the core starts another round.
     fn notice_round<R>(&mut self, message: &Message, out: &mut Output<R>) {
         let Body::Heartbeat { round, .. } = message.body else { return };
         let (term, newest) = self.newest_round;
@@ -444,8 +443,8 @@ impl RaftWorker {
         self.newest_round = (message.term, round.max(newest));
     }
 
-    /// Handles the core's answer to a request. If the request has expired meanwhile, the client
-    /// has an answer already.
+    /// Handles the core's reply to a request. If the request has expired, the client already has
+    /// its response.
     fn on_answer<R>(&mut self, now: Time, ticket: Ticket, reply: Reply, out: &mut Output<R>) {
         match self.requests.take(ticket) {
             Some(
@@ -499,7 +498,7 @@ fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
     out.outgoing.notices.push(Notice::Ignored { from: Some(from), reason });
 }
 
-/// Informs a peer that its forwarded write was rejected. An accepted write needs no answer, since
+/// Tells a peer that its forwarded write was rejected. An accepted write needs no response, since
 /// the peer applies the entry itself.
 fn answer_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
     let Reply::Rejected { reason, leader } = *reply else { return };
@@ -519,8 +518,8 @@ fn rejection_of(rejection: ForwardRejection) -> Rejection {
     }
 }
 
-/// The requests that the core has not answered, and the deadlines of all requests of clients. The
-/// deadlines include those of requests that wait at the apply worker.
+/// The requests awaiting the core's reply, and the deadlines of all client requests, including
+/// those that wait at the apply worker.
 ///
 /// Tickets increase while the process runs, so a ticket can identify the request in an entry
 /// too ([`RequestId::counter`]).
@@ -539,11 +538,11 @@ enum PendingRequest {
     Entry(Waiter),
     /// A client's read, which needs an index.
     Read(Waiter),
-    /// A client's transfer of the leadership.
+    /// A client's leadership transfer.
     Transfer(Waiter),
     /// A write that a peer forwarded.
     Forwarded(NodeId, RequestId),
-    /// This worker's change of membership that records storage ids.
+    /// This worker's membership change that records storage ids.
     StorageIds,
 }
 
@@ -554,13 +553,13 @@ impl PendingRequests {
         Ticket(self.last_ticket)
     }
 
-    /// Adds a request. To be called before the core gets it.
+    /// Adds a request, before it is passed to the core.
     fn add(&mut self, ticket: Ticket, request: PendingRequest) {
         let before = self.pending.insert(ticket, request);
         assert!(before.is_none(), "request {ticket} was made already");
     }
 
-    /// Removes a request that has an answer; `None` if it has expired meanwhile.
+    /// Removes a completed request; `None` if it has already expired.
     fn take(&mut self, ticket: Ticket) -> Option<PendingRequest> {
         self.pending.remove(&ticket)
     }
@@ -571,7 +570,7 @@ impl PendingRequests {
         self.by_deadline.insert((deadline, ticket));
     }
 
-    /// Removes the deadline of a request that has an answer.
+    /// Removes the deadline of a completed request.
     fn remove_deadline(&mut self, ticket: Ticket) {
         if let Some(deadline) = self.deadlines.remove(&ticket) {
             self.by_deadline.remove(&(deadline, ticket));
@@ -583,7 +582,7 @@ impl PendingRequests {
         self.by_deadline.first().map_or(Time::NEVER, |(deadline, _)| *deadline)
     }
 
-    /// Removes a deadline that has come, and returns the ticket of its request.
+    /// Removes an expired deadline, and returns its request's ticket.
     fn take_expired(&mut self, now: Time) -> Option<Ticket> {
         let (deadline, ticket) = *self.by_deadline.first()?;
         if deadline > now {
@@ -601,11 +600,11 @@ impl PendingRequests {
     }
 }
 
-/// Recognises forwarded writes that arrive twice.
+/// Deduplicates forwarded writes.
 ///
-/// It holds the number of the last forwarded write of each peer, for each run of its process. A
-/// peer numbers its forwarded writes and sends each once, in order. So a number that is not higher
-/// than the last one is a duplicate, and accepting it would apply the write twice.
+/// Holds the number of the last forwarded write from each peer incarnation. A peer numbers its
+/// forwarded writes and sends each once, in order. A number at or below the last one is therefore a
+/// duplicate, and accepting it would apply the write twice.
 #[derive(Debug, Default)]
 struct ReceivedForwards {
     last: BTreeMap<(NodeId, Incarnation), u64>,
@@ -623,7 +622,7 @@ impl ReceivedForwards {
         is_new
     }
 
-    /// Removes the number of a peer's process that has ended.
+    /// Forgets a peer incarnation that has exited.
     fn forget(&mut self, peer: NodeId, incarnation: Incarnation) {
         self.last.remove(&(peer, incarnation));
     }
@@ -631,24 +630,24 @@ impl ReceivedForwards {
 
 /// The ids of the members' data directories, which the leader records in the membership.
 ///
-/// A member whose disk was wiped has lost its votes and entries, and must not come back under its
-/// old node id (docs/rules.md, rule 13). So the leader records the id of each member's directory when
-/// it first learns it. From then on the handshake rejects this member if it has another directory.
+/// A member whose disk was wiped has lost its votes and entries, and must not rejoin under its old
+/// node id (docs/rules.md, rule 13). The leader therefore records each member's storage id when it
+/// first learns it. From then on, the handshake rejects the member if it has a different directory.
 #[derive(Debug, Default)]
 struct StorageIds {
     known: BTreeMap<NodeId, u64>,
     /// The steps that record the known ids that the membership lacks.
     unrecorded: Vec<Step>,
-    /// A change was proposed and has no answer yet.
+    /// A change was proposed, and the core has not replied yet.
     is_proposed: bool,
     /// No change is proposed before this time. Set after a rejection.
     retry_at: Time,
 }
 
 impl StorageIds {
-    /// Adds the directory's id of a member, which may be this node. If a member already has another id
-    /// here, its directory was wiped before the first id was recorded. Then the first id is kept. Once
-    /// it is recorded, the member is rejected.
+    /// Adds the storage id of a member, which may be this node. If a different id is already known,
+    /// the directory was wiped before the first id was recorded. The first id is kept, and the
+    /// member is rejected once that id is recorded.
     fn learn(&mut self, node: NodeId, id: u64, membership: &Membership) {
         self.known.entry(node).or_insert(id);
         self.update_unrecorded(membership);
@@ -678,7 +677,7 @@ impl StorageIds {
         Some(Change::Steps { steps: self.unrecorded.clone(), leave: Leave::Auto })
     }
 
-    /// Handles the core's answer to the change, accepted or rejected.
+    /// Handles the core's reply to the change, accepted or rejected.
     fn answered(&mut self, retry_at: Time) {
         self.is_proposed = false;
         self.retry_at = retry_at;

@@ -1,7 +1,7 @@
-//! Recovery at the start of a node: compares log, state and snapshots, and repairs what a crash has
-//! interrupted (docs/rules.md, rule 9).
+//! Crash recovery at startup: compares log, state and snapshots, and completes interrupted work
+//! (docs/rules.md, rule 9).
 //!
-//! Each of the three is consistent after a crash, but they might not fit together:
+//! Each of the three is consistent after a crash, but they may disagree with each other:
 //!
 //! | found | meaning | action |
 //! |---|---|---|
@@ -11,8 +11,8 @@
 //! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
 //! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
 //!
-//! Rejected means that the member must be removed and added anew, since it may have
-//! acknowledged entries that it no longer has.
+//! Rejected means that the member must be removed and added again, since it may have acknowledged
+//! entries that it no longer has.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub struct Recovered {
     pub purge_bound: PurgeBound,
     /// Whether the log was reset, since a crash had interrupted the installation of a snapshot.
     pub finished_install: bool,
-    /// The bytes of an incomplete last group of writes that the log store cut off. Such a group was
+    /// The size of an incomplete last write group that the log store truncated. Such a group was
     /// never synced.
     pub cut_off_bytes: u64,
 }
@@ -81,17 +81,17 @@ pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, Ope
     Ok(Recovered { saved, purge_bound, finished_install, cut_off_bytes })
 }
 
-/// If the state is older than the newest snapshot, replaces it by that snapshot and returns what
-/// the snapshot covers. A second call does nothing.
+/// If the state is older than the newest snapshot, replaces it with that snapshot and returns what
+/// the snapshot covers. Idempotent.
 ///
-/// A node makes its state durable up to the end of a snapshot before it completes the
-/// snapshot. So there are three reasons for an older state: a crash interrupted the
-/// installation of a snapshot from a leader; the state is kept in memory; or it was kept in memory
-/// in the last run, and this is an older state on the disk.
+/// A node flushes its state up to the end of a snapshot before completing the snapshot. That leaves
+/// three reasons for an older state: a crash interrupted the installation of a leader's snapshot;
+/// the state is kept in memory; or it was kept in memory in the last run, and this is an older
+/// state on disk.
 ///
 /// # Errors
 ///
-/// If a disk operation fails, or the snapshot is damaged.
+/// If a disk operation fails, or the snapshot is corrupt.
 pub fn install_newest_snapshot<S: StateMachine>(
     stores: &mut Stores<S>,
 ) -> Result<Option<SnapshotMeta>, StorageError> {

@@ -1,4 +1,4 @@
-//! Requests of clients, their answers, and those that have no answer yet.
+//! Client requests, their responses, and admission of pending requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +8,7 @@ use raft_core::{Change, Index, NodeId, Position, Rejection, Ticket, Time};
 
 use crate::config::DriverLimits;
 
-/// The caller's own number for a request. The answer has the same number.
+/// The caller's id for a request. The response carries the same id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
@@ -21,7 +21,7 @@ impl fmt::Display for CallId {
 /// A client's request. It gets exactly one [`Answer`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The request's number.
+    /// The request's id.
     pub call: CallId,
     /// When the client gets a timeout error.
     pub deadline: Time,
@@ -39,8 +39,8 @@ pub enum RequestBody {
         /// The command.
         payload: Bytes,
     },
-    /// A linearizable read: answer when the store has applied all writes that were acknowledged
-    /// before this request. The caller then reads the store itself.
+    /// A linearizable read: respond once the state machine has applied all writes acknowledged
+    /// before this request. The caller then reads the state machine directly.
     Read,
     /// Change the membership. Only the leader accepts this.
     ChangeMembership(Change),
@@ -61,16 +61,16 @@ impl RequestBody {
     }
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Answer<R> {
-    /// The request's number.
+    /// The request's id.
     pub call: CallId,
-    /// The result, or why there is none.
+    /// The outcome.
     pub result: Result<Done<R>, RequestError>,
 }
 
-/// What was done.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done<R> {
     /// The command is durable on a majority and applied here.
@@ -80,9 +80,9 @@ pub enum Done<R> {
         /// The state machine's reply.
         reply: R,
     },
-    /// The store may be read now. It has applied all entries up to this index.
+    /// The state machine may be read now. It has applied all entries up to this index.
     Readable(Index),
-    /// The change of membership is committed.
+    /// The membership change is committed.
     Changed(Position),
     /// The leadership was transferred. This is the new leader.
     Transferred(NodeId),
@@ -91,20 +91,20 @@ pub enum Done<R> {
 /// Why a request failed. The variant tells the caller whether a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The request was not performed and never will be. The client may send it again.
+    /// The request was not performed and never will be. The client may safely retry.
     #[error("not done: {0}")]
     NotDone(NotDone),
-    /// The request may have been performed, or may still be. Before the client sends it again, it
-    /// should read the store to find out.
+    /// The request may have been performed, or may still be. The client should read the state to
+    /// find out before retrying.
     #[error("the outcome is unknown: {0}")]
     Unknown(Unknown),
 }
 
-/// The largest command that is accepted, in bytes. A larger one would not fit into a message
-/// between nodes. So its entry could not be replicated, and no entry after it could be committed.
+/// The maximum size of a command, in bytes. A larger one would not fit into a message between
+/// nodes, so its entry could not be replicated and no later entry could be committed.
 pub const MAX_COMMAND_BYTES: usize = raft_net::codec::MAX_CONTENT_BYTES;
 
-/// Why a request was certainly not performed.
+/// Why a request was definitely not performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotDone {
     /// No leader is known.
@@ -113,54 +113,54 @@ pub enum NotDone {
     /// The core rejected it, on this node or on the leader.
     #[error("{0}")]
     Rejected(Rejection),
-    /// A later leader has committed an entry, and the log before that does not have this request.
+    /// A later leader has committed an entry, and the log before it does not contain this request.
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,
-    /// The command has more than [`MAX_COMMAND_BYTES`].
+    /// The command exceeds [`MAX_COMMAND_BYTES`].
     #[error("the command is larger than nodes can send each other; write less at once")]
     TooLarge,
     /// The deadline has passed, and the request changed nothing.
     #[error("request timed out; try again later")]
     TimedOut,
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node is stopping; ask another one")]
     Stopping,
 }
 
-/// Why it is not known whether a request was performed.
+/// Why the outcome of a request is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
     /// The deadline has passed.
     #[error("request timed out")]
     TimedOut,
-    /// This node's state was replaced by a snapshot, which may include the write or not.
+    /// This node's state was replaced by a snapshot, which may or may not include the write.
     #[error("this node was brought up to date by a snapshot")]
     SnapshotInstalled,
-    /// The node stops.
+    /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
 }
 
-/// A client that waits for the answer to its request.
+/// A client waiting for its response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Waiter {
-    /// The node's number for the request.
+    /// The node's id for the request.
     pub ticket: Ticket,
-    /// The caller's number for it.
+    /// The caller's id for the request.
     pub call: CallId,
 }
 
 impl Waiter {
-    /// The answer to this client.
+    /// Builds this client's response.
     pub fn answer<R>(self, result: Result<Done<R>, RequestError>) -> Answer<R> {
         Answer { call: self.call, result }
     }
 }
 
-/// The requests that have no answer yet, each with its caller.
+/// The requests without a response yet, each with its caller.
 ///
-/// Their number and the bytes of their commands are limited here. No later step rejects a
-/// request because there are too many, and none blocks.
+/// This is the only admission control: it limits the number of requests and the size of their
+/// commands. No later stage blocks, or rejects a request because there are too many.
 #[derive(Debug)]
 pub struct PendingCalls<C> {
     max_requests: u64,
@@ -170,7 +170,7 @@ pub struct PendingCalls<C> {
     bytes: u64,
 }
 
-/// Too many requests are pending. Try again when some have been answered.
+/// Too many requests are pending. Retry once some have completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many requests: {requests} with {bytes} bytes are being served; try again later")]
 pub struct TooManyRequests {
@@ -181,7 +181,7 @@ pub struct TooManyRequests {
 }
 
 impl<C> PendingCalls<C> {
-    /// No request is pending.
+    /// Starts with no pending requests.
     pub fn new(limits: &DriverLimits) -> PendingCalls<C> {
         PendingCalls {
             max_requests: limits.admitted_requests,
@@ -191,8 +191,8 @@ impl<C> PendingCalls<C> {
         }
     }
 
-    /// Adds a request. A command larger than the limit is admitted while no other request
-    /// is pending; otherwise it could never be.
+    /// Admits a request. A command larger than the limit is admitted if nothing else is pending,
+    /// since otherwise it never would be.
     ///
     /// # Errors
     ///
@@ -200,7 +200,7 @@ impl<C> PendingCalls<C> {
     ///
     /// # Panics
     ///
-    /// If a request with this number is pending.
+    /// If a request with this id is already pending.
     pub fn admit(
         &mut self,
         call: CallId,
@@ -219,7 +219,7 @@ impl<C> PendingCalls<C> {
         Ok(())
     }
 
-    /// Removes a request that has an answer. Returns its caller, if it was pending.
+    /// Removes a completed request. Returns its caller, if it was pending.
     pub fn complete(&mut self, call: CallId) -> Option<C> {
         let (caller, bytes) = self.calls.remove(&call)?;
         self.bytes -= bytes;

@@ -1,12 +1,12 @@
-//! Faster elections when the leader's process has ended (docs/rules.md, rule 4).
+//! Fast failover when the leader's process has exited (docs/rules.md, rule 4).
 //!
-//! The transport reports that a process has ended when the connections in both directions are
-//! closed, and a redial is rejected or reaches a new process of the node. A follower with such a
-//! report about its leader no longer rejects votes because of that leader, and campaigns within
-//! milliseconds instead of an election timeout.
+//! The transport reports that a process has exited when the connections in both directions are
+//! closed, and a redial is refused or reaches a new process. A follower with such a report about
+//! its leader stops rejecting candidates, and campaigns within milliseconds instead of an election
+//! timeout.
 //!
-//! No node relies on the report of another one. An election still needs a majority that noticed by
-//! itself. Safety does not depend on the report: terms and votes work as usual.
+//! No node relies on another's report: an election needs a majority whose members each noticed
+//! independently. Safety does not depend on the report, since terms and votes work as usual.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Incarnation, NodeId, Time};
 
-/// A report of the transport that the process of this term's leader has ended.
+/// The transport's report that the process of this term's leader has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct GoneLeader {
     pub(crate) leader: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// When the report came.
+    /// When the report arrived.
     reported_at: Time,
 }
 
@@ -31,17 +31,17 @@ impl GoneLeader {
     }
 }
 
-/// Followers campaign one after another, by rank. Each waits this much longer than the one before.
+/// Followers campaign in order of rank, each this much later than the previous one.
 const RANK_STEP: Duration = Duration::from_millis(25);
-/// The maximum random part of that delay.
+/// The maximum jitter of that delay.
 const RANK_JITTER: Duration = Duration::from_millis(10);
-/// The minimum delay before the next pre-vote, after one that was rejected or split.
+/// The minimum backoff after a rejected or split pre-vote.
 const RETRY_MIN: Duration = Duration::from_millis(30);
-/// The maximum delay before the next pre-vote.
+/// The maximum backoff before the next pre-vote.
 const RETRY_MAX: Duration = Duration::from_millis(150);
 
 impl Raft {
-    /// Handles the report that a peer's process has ended.
+    /// Handles the report that a peer's process has exited.
     pub(crate) fn on_peer_gone(
         &mut self,
         peer: NodeId,
@@ -52,7 +52,7 @@ impl Raft {
         let Role::Follower(follower) = &self.role else { return };
         match follower.leader {
             Some(leader) if leader == (peer, incarnation) => {}
-            // The process did not lead this term, or a new process of the node leads now.
+            // That process was not this term's leader, or its successor on the node leads now.
             _ => {
                 self.ignore(peer, Ignored::Stale, fx);
                 return;
@@ -65,12 +65,12 @@ impl Raft {
         self.election.deadline = self.election.deadline.min(self.now.after(delay));
     }
 
-    /// Handles contact with the leader: resets the election timer and withdraws the report that the
-    /// leader has ended.
+    /// Handles contact with the leader: resets the election timer and withdraws any report that the
+    /// leader has exited.
     ///
-    /// A message from the reported process may have been sent before the process ended. It is
-    /// ignored here for one election timeout after the report. If messages still come after that,
-    /// the report was wrong.
+    /// A message from the reported process may have been in flight when it exited, so such messages
+    /// are ignored here for one election timeout. If they keep arriving after that, the report was
+    /// wrong.
     pub(crate) fn on_leader_contact(&mut self, leader: NodeId, incarnation: Incarnation) {
         let timeout = self.config.election_timeout;
         let is_late = |gone: GoneLeader| {
@@ -88,9 +88,9 @@ impl Raft {
         self.reset_election_timer();
     }
 
-    /// Sets an earlier deadline for the next pre-vote if the leader's process has ended. Without
-    /// pre-votes the deadline stays: a campaign raises the term of all other nodes, and needs time
-    /// for their disks and for the round trip.
+    /// Moves the next pre-vote up if the leader's process has exited. With pre-vote disabled the
+    /// deadline is unchanged: a campaign raises every other node's term, and needs time for their
+    /// disk writes and the round trip.
     pub(crate) fn retry_soon_if_leader_gone(&mut self) {
         if self.election.gone_leader.is_some() && self.config.pre_vote {
             let span = RETRY_MAX - RETRY_MIN;
@@ -99,7 +99,7 @@ impl Raft {
         }
     }
 
-    /// The number of voters with a lower id than this node, without `leader`.
+    /// The number of voters with a lower id than this node, excluding `leader`.
     fn rank_without(&self, leader: NodeId) -> u32 {
         let voters = self.log.summary().membership().all_voters();
         let before = voters.filter(|id| *id != leader && *id < self.config.id).count();

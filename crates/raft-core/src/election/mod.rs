@@ -1,11 +1,11 @@
-//! Elections: timeout, pre-vote, campaign and votes.
+//! Leader election: pre-vote, campaigning and voting.
 //!
-//! A follower that does not hear from a leader first asks whether it would be elected (pre-vote,
-//! thesis, section 9.6). Only then does it raise its term. Voters reject while they hear from a
-//! healthy leader (thesis, section 4.2.3).
+//! A follower that stops hearing from its leader first asks whether it would be elected (pre-vote,
+//! thesis, section 9.6), and only then raises its term. Voters reject candidates while they hear
+//! from a healthy leader (thesis, section 4.2.3).
 //!
-//! Two cases do not wait for the election timeout: the leader's process is known to have ended
-//! ([`leader_gone`]), and the leader transfers its leadership ([`transfer`]).
+//! Two cases skip the election timeout: the leader's process is known to have exited
+//! ([`leader_gone`]), and leadership transfer ([`transfer`]).
 
 mod leader_gone;
 mod transfer;
@@ -25,13 +25,13 @@ pub(crate) use leader_gone::GoneLeader;
 pub use transfer::Health;
 pub(crate) use transfer::Transfer;
 
-/// The election deadline of a node that does not lead.
+/// The election timer of a follower or candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ElectionTimer {
-    /// When a follower campaigns, or a candidate ends its campaign and begins another one.
+    /// When a follower campaigns, or a candidate starts a new campaign.
     pub(crate) deadline: Time,
     pub(crate) jitter: Jitter,
-    /// The report that the leader's process has ended, until it is withdrawn.
+    /// The report that the leader's process has exited, until it is withdrawn.
     pub(crate) gone_leader: Option<GoneLeader>,
     /// The last term in which a leader was known. Used by a planted bug only.
     #[cfg(feature = "planted-bugs")]
@@ -39,28 +39,28 @@ pub(crate) struct ElectionTimer {
 }
 
 impl Raft {
-    /// Sets the election deadline to 1 to 1.5 election timeouts from now. Because of the random
-    /// part, nodes rarely campaign at the same time. A silent leader is replaced within two
-    /// timeouts unless votes are split.
+    /// Sets the election deadline to between 1 and 1.5 election timeouts from now. The jitter makes
+    /// simultaneous campaigns rare. A silent leader is replaced within two timeouts unless the vote
+    /// is split.
     ///
-    /// The timer is reset when a message of the leader comes, a vote is granted or a campaign
-    /// begins (Raft paper, figure 2), and when a leader steps down. It is not reset when a node
-    /// only adopts a term. Otherwise a node whose log is too old to be elected could raise the term
-    /// again and again, and so keep the other nodes from campaigning.
+    /// The timer is reset on a message from the leader, a granted vote or a new campaign (Raft
+    /// paper, figure 2), and when a leader steps down. It is not reset when a node merely adopts a
+    /// term. Otherwise a node whose log is too old to be elected could keep raising the term, and
+    /// stop the others from ever campaigning.
     pub(crate) fn reset_election_timer(&mut self) {
         let timeout = self.config.election_timeout;
         let delay = timeout + self.election.jitter.draw(self.hard_state.term, timeout / 2);
         self.election.deadline = self.now.after(delay);
     }
 
-    /// The election deadline has passed, and this node may campaign.
+    /// Campaigns after the election timeout, unless this node is unfit to lead.
     pub(crate) fn campaign_if_healthy(&mut self, fx: &mut Effects) {
         if self.disk_hangs() {
             // A node that cannot write cannot lead (docs/rules.md, rule 12).
             self.reset_election_timer();
         } else if self.defers_to_others() {
-            // This node's state machine hangs, so a healthier node gets the chance to campaign
-            // first. This node campaigns at the next timeout if there is still no leader then.
+            // The state machine is hung, so let a healthier node campaign first. This node
+            // campaigns at the next timeout if there is still no leader.
             self.become_follower(None, fx);
             self.reset_election_timer();
         } else if self.config.pre_vote && !has_planted_bug!(self.config, IgnoresHealthyLeader) {
@@ -75,8 +75,8 @@ impl Raft {
     fn pre_campaign(&mut self, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
-        // The next pre-vote may start before all answers to this one are here. No answer is lost:
-        // those to an earlier pre-vote of the same term still count.
+        // The next pre-vote may start before all responses to this one arrive. None is lost:
+        // responses to an earlier pre-vote in the same term still count.
         self.retry_soon_if_leader_gone();
         let mut campaign = Campaign::default();
         campaign.votes.insert(self.config.id, true);
@@ -88,9 +88,9 @@ impl Raft {
     }
 
     /// Campaigns in the next term. `transfer` tells the voters that the leader itself requested
-    /// this election. The vote requests wait until this node's hard state is durable. Otherwise a
-    /// candidate could win, crash before its hard state is on the disk, and campaign in the same term
-    /// again: one term would have two leaders.
+    /// this election. The vote requests are held until the hard state is durable. Otherwise a
+    /// candidate could win, crash before persisting its hard state, and campaign in the same term
+    /// again, giving that term two leaders.
     pub(crate) fn campaign(&mut self, transfer: bool, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
@@ -106,8 +106,7 @@ impl Raft {
         self.send_to_voters(body, Raft::send_durable, fx);
     }
 
-    /// Writes term and vote as one record. With a higher term, messages of the old term that still
-    /// wait are dropped.
+    /// Writes term and vote as one record. A higher term drops the held messages of the old term.
     pub(crate) fn write_hard_state(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
         let keeps_vote = self.hard_state.vote.is_none() || self.hard_state.vote == vote;
@@ -127,7 +126,7 @@ impl Raft {
         fx.push(Effect::Persist(write));
     }
 
-    /// Counts a candidate's own vote when its hard state is durable.
+    /// Counts a candidate's own vote once its hard state is durable.
     pub(crate) fn count_own_vote(&mut self, fx: &mut Effects) {
         let Role::Candidate(campaign) = &mut self.role else { return };
         let may_count = self.log.writes().is_persisted(campaign.hard_state_write)
@@ -137,7 +136,7 @@ impl Raft {
         }
     }
 
-    /// Handles the answer to a pre-vote.
+    /// Handles a pre-vote response.
     pub(crate) fn on_pre_vote_reply(
         &mut self,
         from: NodeId,
@@ -154,15 +153,15 @@ impl Raft {
         }
     }
 
-    /// Handles the answer to a vote request.
+    /// Handles a RequestVote response.
     pub(crate) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
         let is_persisted = |seq| {
             self.log.writes().is_persisted(seq)
                 || has_planted_bug!(self.config, CandidateBeforeDurable)
         };
         match &mut self.role {
-            // The requests are sent when the hard state is durable. An answer that comes earlier does
-            // not belong to this campaign.
+            // The requests are not sent until the hard state is durable, so an earlier response
+            // cannot belong to this campaign.
             Role::Candidate(campaign) if is_persisted(campaign.hard_state_write) => {
                 campaign.votes.entry(from).or_insert(granted);
                 self.count_votes(fx);
@@ -171,8 +170,8 @@ impl Raft {
         }
     }
 
-    /// Ends this node's pre-vote if the other candidate has the more up-to-date log, or the same
-    /// log and a lower id. So two candidates that start at the same time do not split the vote.
+    /// Abandons this node's pre-vote if the other candidate has a more up-to-date log, or the same
+    /// log and a lower id. This keeps simultaneous candidates from splitting the vote.
     pub(crate) fn yield_to_better(&mut self, other: NodeId, last: Position, fx: &mut Effects) {
         let own = (self.log.summary().last(), std::cmp::Reverse(self.config.id));
         let is_better = (last, std::cmp::Reverse(other)) > own;
@@ -202,8 +201,7 @@ impl Raft {
         summary.membership()
     }
 
-    /// Counts the votes. A majority of grants wins, and the campaign ends when no majority is
-    /// possible any more.
+    /// Counts the votes. A majority wins, and the campaign ends once a majority is out of reach.
     fn count_votes(&mut self, fx: &mut Effects) {
         let (campaign, is_candidate) = match &self.role {
             Role::PreCandidate(campaign) => (campaign, false),
@@ -221,8 +219,8 @@ impl Raft {
         }
     }
 
-    /// Handles a pre-vote: would this node vote for the sender? The answer changes no state, except
-    /// that a pre-candidate may end its own pre-vote.
+    /// Handles a pre-vote: would this node vote for the sender? No state changes, except that a
+    /// pre-candidate may abandon its own pre-vote.
     pub(crate) fn on_pre_vote(
         &mut self,
         from: NodeId,
@@ -238,10 +236,10 @@ impl Raft {
         self.send(from, Body::PreVoteReply { next, granted }, fx);
     }
 
-    /// Handles RequestVote (Raft paper, section 5.2, with the restriction of 5.4.1). `term` is at
-    /// least this node's term. A node with a healthy leader rejects and does not adopt the term.
-    /// Otherwise a node that was cut off would depose the leader when it returns (thesis, section
-    /// 4.2.3).
+    /// Handles RequestVote (Raft paper, section 5.2, with the election restriction of 5.4.1).
+    /// `term` is at least this node's term. A node with a healthy leader rejects the request
+    /// without adopting the term. Otherwise a partitioned node would depose the leader when it
+    /// rejoins (thesis, section 4.2.3).
     pub(crate) fn on_vote(
         &mut self,
         from: NodeId,
@@ -277,8 +275,8 @@ impl Raft {
         last >= self.log.summary().last()
     }
 
-    /// Whether this node refuses to vote because it leads or hears from a healthy leader. A
-    /// follower also asks the caller to check immediately that the leader's process still exists.
+    /// Whether this node rejects candidates because it is the leader or hears from a healthy one. A
+    /// follower also asks the caller to probe the leader's process immediately.
     fn rejects_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
         if has_planted_bug!(self.config, IgnoresHealthyLeader) {
             return false;
@@ -311,9 +309,9 @@ impl Raft {
     }
 }
 
-/// The random part of election timeouts (Raft paper, section 5.2), without a random number
-/// generator. Each value is a hash of node, incarnation, term and a counter. Equal inputs give
-/// equal delays, and different nodes get different ones.
+/// Randomizes election timeouts (Raft paper, section 5.2) without a random number generator. Each
+/// value is a hash of node, incarnation, term and a counter, so delays are deterministic but differ
+/// between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Jitter {
     node: NodeId,

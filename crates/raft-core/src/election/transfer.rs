@@ -1,27 +1,26 @@
-//! Leadership transfer (thesis, section 3.10; docs/rules.md, rule 15), and the health of a leader
+//! Leadership transfer (thesis, section 3.10; docs/rules.md, rule 15) and leader health
 //! (docs/rules.md, rule 12).
 //!
-//! A transfer stops proposals, waits until the target has the whole log, and then sends it
-//! `TimeoutNow`. The target campaigns immediately, and voters do not reject because of the current
-//! leader. If the target does not take over within an election timeout, the leader continues.
+//! A transfer blocks proposals, waits until the target has the whole log, and then sends it
+//! `TimeoutNow`. The target campaigns immediately, and voters do not reject it in favour of the
+//! current leader. If the target does not take over within an election timeout, the leader resumes.
 //!
-//! An operator can ask for a transfer. A leader also starts one by itself if it cannot do its work
-//! and another voter can. A leader whose disk hangs steps down in any case. A leader whose state
-//! machine hangs, or whose snapshot cannot be read, can still commit entries, so it stays until it
-//! knows a healthier voter. For this, followers report their [`Health`] in each answer to a
-//! heartbeat.
+//! An operator can request a transfer. A leader also starts one automatically if it cannot do its
+//! work and another voter can. A leader with a hung disk always steps down. A leader with a hung
+//! state machine or an unreadable snapshot can still commit entries, so it stays until it knows of
+//! a healthier voter. Followers report their [`Health`] in every heartbeat response.
 //!
 //! ```text
 //!  last applied         half the timeout           the apply timeout
 //!     ├─── healthy ─────────────┼── not a successor ────────┼── a leader transfers ──▶
 //! ```
 //!
-//! A state that is being replaced by a snapshot counts as hanging. A possible successor counts as
-//! hanging after half the timeout. Since it must be healthier than the leader, the leadership does
-//! not move back and forth between two unhealthy nodes.
+//! A state machine that is installing a snapshot counts as hung. A potential successor counts as
+//! hung after half the timeout. It must be healthier than the leader, so leadership does not flap
+//! between two unhealthy nodes.
 //!
-//! The same command may take long on all nodes. So the successor must already have applied the
-//! entries at which the leader's state machine hangs. Otherwise a transfer would not help.
+//! The same command may be slow on every node, in which case a transfer would not help. The
+//! successor must therefore have applied the entries that the leader's state machine is stuck on.
 
 use std::fmt;
 use std::time::Duration;
@@ -33,15 +32,15 @@ use crate::replication::Progress;
 use crate::role::Role;
 use crate::types::{Index, NodeId, Ticket, Time};
 
-/// What keeps a node from doing a leader's work. Greater is worse.
+/// Whether a node is fit to lead. Greater is worse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Health {
-    /// Nothing.
+    /// Fit to lead.
     #[default]
     Healthy,
-    /// Its newest snapshot cannot be read, so it cannot help a member that needs a snapshot.
+    /// The newest snapshot is unreadable, so the node cannot help a member that needs one.
     SnapshotUnreadable,
-    /// Its state machine hangs: it answers no writes and no linearizable reads.
+    /// The state machine is hung, so the node completes no writes or linearizable reads.
     StateHangs,
 }
 
@@ -74,9 +73,9 @@ impl Raft {
         }
     }
 
-    /// Transfers the leadership to a healthier voter if this leader is not healthy. Called with
-    /// every heartbeat. After a transfer that failed, the next one waits, since proposals are
-    /// rejected during a transfer.
+    /// Transfers leadership to a healthier voter if this leader is unhealthy. Called on every
+    /// heartbeat. A failed transfer is followed by a backoff, since proposals are rejected during a
+    /// transfer.
     pub(crate) fn transfer_if_unhealthy(&mut self, fx: &mut Effects) {
         let leader_health = self.leader_health();
         let reason = match leader_health {
@@ -99,9 +98,8 @@ impl Raft {
         }
     }
 
-    /// Whether this follower skips this election timeout, so that a healthier node can campaign. It
-    /// skips only the first timeout after it lost a leader, since perhaps no other node has the
-    /// whole log.
+    /// Whether this follower skips this election timeout to let a healthier node campaign. It skips
+    /// only the first timeout after losing a leader, since no other node may have the whole log.
     pub(crate) fn defers_to_others(&self) -> bool {
         self.health() == Health::StateHangs && self.known_leader().is_some()
     }
@@ -114,8 +112,8 @@ impl Raft {
             && (leader_health < Health::StateHangs || has_applied_slow_entries())
     }
 
-    /// The health of this leader. The time limit is longer than that of [`Raft::health`]: a leader
-    /// may keep the leadership in a condition in which it would not get it.
+    /// This leader's health. The timeout is longer than in [`Raft::health`], so a leader may stay
+    /// in a condition in which it would not be chosen as a successor.
     fn leader_health(&self) -> Health {
         let Role::Leader(leader) = &self.role else { return Health::Healthy };
         let first = self.log.summary().first_index();
@@ -129,8 +127,8 @@ impl Raft {
         }
     }
 
-    /// How long a leader's state machine may take for one batch: the setting, and at least two
-    /// election timeouts.
+    /// How long a leader's state machine may take for one batch: the configured timeout, but at
+    /// least two election timeouts.
     fn apply_timeout(&self) -> Duration {
         self.config.apply_timeout.max(self.config.election_timeout * 2)
     }
@@ -145,7 +143,7 @@ impl Raft {
 /// is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
-    /// The request to answer; `None` if the leader started the transfer by itself.
+    /// The request to respond to; `None` for an automatic transfer.
     pub(crate) ticket: Option<Ticket>,
     pub(crate) to: NodeId,
     /// Why the leader steps down when the target takes over.
@@ -156,13 +154,13 @@ pub(crate) struct Transfer {
 }
 
 impl Raft {
-    /// Handles a request to transfer the leadership.
+    /// Handles a leadership transfer request.
     pub(crate) fn on_transfer(&mut self, ticket: Ticket, to: Option<NodeId>, fx: &mut Effects) {
         if let (Role::Leader(_), Some(transfer)) = (&self.role, &mut self.transfer)
             && transfer.ticket.is_none()
             && to.is_none_or(|to| to == transfer.to)
         {
-            // The leader has already started this transfer by itself.
+            // The leader has already started this transfer automatically.
             transfer.ticket = Some(ticket);
             return;
         }
@@ -196,7 +194,7 @@ impl Raft {
         self.advance_transfer(fx);
     }
 
-    /// Sends `TimeoutNow` to the target when it has the whole log.
+    /// Sends `TimeoutNow` to the target once it has the whole log.
     pub(crate) fn advance_transfer(&mut self, fx: &mut Effects) {
         let last = self.log.last_index();
         let Some(transfer) = self.transfer.as_ref().filter(|transfer| !transfer.timeout_now_sent)
@@ -212,7 +210,7 @@ impl Raft {
         }
     }
 
-    /// Answers the request for a transfer, now that the next leader is known.
+    /// Responds to the transfer request, now that the next leader is known.
     pub(crate) fn answer_transfer(&mut self, leader: NodeId, fx: &mut Effects) {
         let Some(Transfer { ticket: Some(ticket), to, .. }) = self.transfer.take() else { return };
         if leader == to {
@@ -222,7 +220,7 @@ impl Raft {
         }
     }
 
-    /// Ends a transfer that took too long. The leader continues.
+    /// Aborts a transfer that timed out. The leader resumes.
     pub(crate) fn expire_transfer(&mut self, fx: &mut Effects) {
         let expired = self.transfer.take_if(|transfer| transfer.deadline <= self.now);
         if let Some(Transfer { ticket: Some(ticket), .. }) = expired {
@@ -242,9 +240,8 @@ impl Raft {
         self.campaign(true, fx);
     }
 
-    /// The best target of a transfer: the voter that has applied the most entries, of those that
-    /// answered the last heartbeats. If none did, of those that answered within an election
-    /// timeout.
+    /// The best transfer target: the voter with the highest applied index among those that
+    /// responded to the latest heartbeats or, failing that, within an election timeout.
     pub(crate) fn best_successor(&self, is_fit: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let alive = leader.peers.iter().filter(|(id, peer)| {
@@ -252,8 +249,8 @@ impl Raft {
                 && is_fit(peer)
                 && peer.contact.after(self.config.election_timeout) > self.now
         });
-        // A voter that did not answer the last heartbeats may be down. A voter that lacks entries
-        // gets them before the transfer.
+        // A voter that missed the latest heartbeats may be down. A voter that lacks entries
+        // receives them before the transfer.
         let two_heartbeats = self.config.heartbeat_interval.saturating_mul(2);
         let rank = |(id, peer): &(&NodeId, &Progress)| {
             let answers_heartbeats = peer.contact.after(two_heartbeats) > self.now;

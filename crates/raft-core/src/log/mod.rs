@@ -1,7 +1,7 @@
-//! What the core keeps of the log in memory.
+//! The core's in-memory view of the log.
 //!
-//! [`Log`] keeps three parts consistent: a summary of the whole log ([`LogSummary`]), the writes
-//! that are in flight to the disk ([`PendingWrites`]), and the last entries in memory ([`Cache`]).
+//! [`Log`] keeps three parts consistent: a summary of the whole log ([`LogSummary`]), the in-flight
+//! writes ([`PendingWrites`]), and the most recent entries ([`Cache`]).
 
 mod saved;
 mod summary;
@@ -19,24 +19,24 @@ use crate::types::{HardState, Index, NodeId, Time, TransferId, WriteSeq};
 pub use saved::{RestoreError, Saved};
 pub use summary::{BrokenLog, LogSizes, LogSummary, SnapshotMeta};
 
-/// The log. Each change of the log or the hard state returns the [`Write`] that makes it durable. The
-/// writes form one ordered stream.
+/// The log. Each change to the log or the hard state returns the [`Write`] that makes it durable.
+/// The writes form one ordered stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     summary: LogSummary,
     cache: Cache,
     writes: PendingWrites,
-    /// Raised when entries are replaced. Entries that were fetched before are then invalid
-    /// (docs/rules.md, rule 7).
+    /// Incremented when entries are replaced, which invalidates earlier fetches (docs/rules.md,
+    /// rule 7).
     epoch: u64,
-    /// Raised when the current membership changes.
+    /// Incremented when the current membership changes.
     membership_version: u64,
     #[cfg(feature = "planted-bugs")]
     planted: Option<crate::Bug>,
 }
 
 impl Log {
-    /// A log that was found on the disk. None of its entries is in memory.
+    /// A log restored from disk, with an empty cache.
     pub(crate) fn restore(summary: LogSummary) -> Log {
         let last = summary.last().index;
         Log {
@@ -92,7 +92,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// If they do not continue the log. The log is unchanged then.
+    /// If the entries do not continue the log, which is then left unchanged.
     pub(crate) fn append(&mut self, now: Time, entries: Vec<Entry>) -> Result<Write, BrokenLog> {
         self.summary.check(&entries)?;
         let first = entries.first().map_or(self.last_index().next(), |entry| entry.index);
@@ -157,7 +157,7 @@ impl Log {
         Write { seq, op: WriteOp::Install { from, id, meta } }
     }
 
-    /// Handles the report that all writes up to `seq` are on disk. Returns whether it was new.
+    /// Records that all writes up to `seq` are durable, and returns whether that is news.
     pub(crate) fn persisted(&mut self, now: Time, seq: WriteSeq) -> bool {
         let durable = self.writes.durable();
         let is_new = self.writes.persisted(now, seq);
@@ -174,8 +174,8 @@ impl Log {
         self.writes.renumber()
     }
 
-    /// Removes the oldest entries from memory until the cache is within its limits. Removes only
-    /// durable entries up to `last_removable`.
+    /// Evicts the oldest entries until the cache is within its limits. Only durable entries up to
+    /// `last_removable` are evicted.
     pub(crate) fn evict(&mut self, last_removable: Index, limits: &Limits) {
         let last_removable = last_removable.min(self.writes.durable());
         self.cache.evict(last_removable, limits.cached_entries, limits.cached_bytes);
@@ -184,9 +184,9 @@ impl Log {
 
 /// The writes that were issued and not yet reported as persisted.
 ///
-/// Each write remembers up to which index the log is durable after it. When entries from `k` on are
-/// replaced, this index is lowered to `k - 1` in all writes in flight. Their completion says
-/// nothing about the new entries, even if these are equal to the old ones (A-B-A).
+/// Each write records the index up to which the log is durable once it completes. When entries from
+/// `k` on are replaced, that index is lowered to `k - 1` in all in-flight writes. Their completion
+/// proves nothing about the new entries, even if those equal the old ones (the ABA problem).
 ///
 /// ```text
 ///   issue w1: append 1..=5     in flight  w1→5
@@ -213,7 +213,7 @@ struct PendingWrite {
 }
 
 impl PendingWrites {
-    /// No write in flight, all entries up to `durable` on disk.
+    /// Starts with no writes in flight and all entries up to `durable` on disk.
     fn new(durable: Index) -> PendingWrites {
         PendingWrites {
             issued: WriteSeq(0),
@@ -246,12 +246,12 @@ impl PendingWrites {
         }
     }
 
-    /// Handles the report that all writes up to `seq` are persisted. Returns whether it was new.
-    /// The next write counts as issued now, since the disk was busy with earlier writes until now.
+    /// Records that all writes up to `seq` are durable, and returns whether that is news. The next
+    /// write is timed from now, since the disk was busy with earlier writes.
     ///
     /// # Panics
     ///
-    /// If `seq` was never issued: the caller broke its contract.
+    /// If `seq` was never issued, which violates the caller's contract.
     fn persisted(&mut self, now: Time, seq: WriteSeq) -> bool {
         assert!(seq <= self.issued, "write {seq} was reported as persisted but never issued");
         if seq <= self.persisted {
@@ -294,7 +294,7 @@ impl PendingWrites {
         seq <= self.persisted
     }
 
-    /// Since when the disk has worked on the oldest write in flight.
+    /// When the disk started on the oldest in-flight write.
     pub(crate) fn oldest_issued_at(&self) -> Option<Time> {
         self.in_flight.front().map(|write| write.issued_at)
     }
@@ -307,9 +307,8 @@ impl PendingWrites {
 ///   cache                        first ─────────▶ last
 /// ```
 ///
-/// When the cache is over its limits, it removes the oldest entries that are durable and applied.
-/// If removed entries are needed again, they are read from the disk. After a start the cache is
-/// empty.
+/// When the cache exceeds its limits, it evicts the oldest durable, applied entries. They are read
+/// back from disk if needed. The cache is empty after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Cache {
     /// The index of the first entry, or of the next one if the cache is empty.
@@ -358,8 +357,8 @@ impl Cache {
         }
     }
 
-    /// Removes the oldest entries, none after `last_removable`, until at most `max_entries` and
-    /// `max_bytes` are left.
+    /// Evicts the oldest entries, up to `last_removable`, until at most `max_entries` and
+    /// `max_bytes` remain.
     fn evict(&mut self, last_removable: Index, max_entries: u64, max_bytes: u64) {
         while self.first <= last_removable
             && (self.entries.len() as u64 > max_entries || self.bytes > max_bytes)

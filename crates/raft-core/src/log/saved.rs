@@ -1,12 +1,12 @@
-//! The saved state that a node finds on its disks when it starts.
+//! The persistent state from which a node starts.
 
 use std::fmt;
 
 use super::{LogSummary, SnapshotMeta};
 use crate::types::{HardState, Index};
 
-/// The saved state of a node, without the log's entries. The node reads entries only when it needs
-/// them, so a start with a long log needs no more memory.
+/// A node's persistent state, without the log entries. Entries are read on demand, so a long log
+/// needs no extra memory at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Saved {
     /// The last hard state that was written; the default one on a new node.
@@ -15,8 +15,8 @@ pub struct Saved {
     pub log: LogSummary,
     /// The state on disk has applied all entries up to here.
     pub applied: Index,
-    /// The log is known to be committed up to here. A value below `applied` has no effect, and one
-    /// after the log's end counts as the end.
+    /// The log is known to be committed up to here. The value is clamped between `applied` and the
+    /// end of the log.
     pub committed: Index,
     /// The index of the newest complete snapshot, or that of the log's base if there is none. It
     /// may be above `applied`, since the state on disk may be older.
@@ -26,10 +26,10 @@ pub struct Saved {
 impl Saved {
     /// The state of a new node. Its log begins after `meta`.
     ///
-    /// All initial members of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins later
-    /// uses the same one if it is known, and otherwise the default, which has no members. Then it
-    /// waits until the leader sends the membership. Until then it does not campaign and takes no
-    /// snapshots.
+    /// All initial members of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins
+    /// later uses that one too if it is known, and otherwise the default, which has no members.
+    /// Such a node neither campaigns nor takes snapshots until the leader has sent it the
+    /// membership.
     pub fn bootstrap(meta: SnapshotMeta) -> Saved {
         let index = meta.position.index;
         Saved {
@@ -41,7 +41,7 @@ impl Saved {
         }
     }
 
-    /// Checks that the parts fit together.
+    /// Checks that the parts are consistent.
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
         let (base, last, applied) = (self.log.base().index, self.log.last(), self.applied);
         if applied > last.index {

@@ -1,4 +1,4 @@
-//! A summary of the log, from which the core knows terms and memberships without reading entries.
+//! A summary of the log, which gives the core terms and memberships without reading entries.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -103,8 +103,8 @@ impl LogSummary {
         }
     }
 
-    /// The same log with these sizes. For stores that build the summary from entries without their
-    /// payloads, and so have to count the sizes themselves.
+    /// The same log with these sizes. For log stores that build the summary from entries without
+    /// payloads, and therefore measure the sizes themselves.
     #[must_use]
     pub fn with_sizes(self, mut sizes: LogSizes) -> LogSummary {
         sizes.purge(self.base.index, self.last);
@@ -193,7 +193,7 @@ impl LogSummary {
         !self.membership_at(index).members.is_empty()
     }
 
-    /// Adds the space that a write to the disk takes besides its entries.
+    /// Adds the disk space that a write takes in addition to its entries.
     pub(crate) fn add_write_overhead(&mut self) {
         self.sizes.add_write_overhead();
     }
@@ -209,7 +209,7 @@ impl LogSummary {
     ///
     /// # Errors
     ///
-    /// If they do not. The error says what is wrong with the first invalid entry.
+    /// If they do not. The error describes the first invalid entry.
     pub fn check(&self, entries: &[Entry]) -> Result<(), BrokenLog> {
         let Some(first) = entries.first() else { return Ok(()) };
         if first.index <= self.base.index || first.index > self.last.next() {
@@ -238,7 +238,7 @@ impl LogSummary {
     ///
     /// # Errors
     ///
-    /// If the entry does not continue the log. The log is unchanged then.
+    /// If the entry does not continue the log, which is then left unchanged.
     pub fn append(&mut self, entry: &Entry) -> Result<(), BrokenLog> {
         self.check(std::slice::from_ref(entry))?;
         let membership = membership_of(entry)?;
@@ -376,14 +376,13 @@ impl History {
     }
 }
 
-/// The size of a log on the disk, by ranges of consecutive entries.
+/// The on-disk size of a log, by ranges of consecutive entries.
 ///
-/// A write takes more space than its entries: it has a header and begins at a new sector. If small
-/// entries are written one by one, headers and gaps are most of the log.
+/// A write takes more space than its entries, since it has a header and starts at a new sector. If
+/// small entries are written one at a time, headers and padding make up most of the log.
 ///
-/// In a log of up to `MAX_RANGES` entries, each entry has its own range. In a longer log,
-/// neighbours share a range, so that the memory is bounded. Then a size is wrong by at most 1/2000
-/// of the log.
+/// A log of up to `MAX_RANGES` entries has one range per entry. In a longer log, neighbours share a
+/// range to bound memory use, and a size is off by at most 1/2000 of the log.
 ///
 /// All values compare as equal: two equal logs may have different ranges, since the ranges depend
 /// on how the log has grown.
@@ -399,10 +398,10 @@ pub struct LogSizes {
 const MAX_RANGES: usize = 4096;
 
 impl LogSizes {
-    /// The space that a write takes besides its entries, in bytes: part of a sector.
+    /// The space that a write takes in addition to its entries, in bytes: part of a sector.
     pub const WRITE_OVERHEAD: u64 = 512;
 
-    /// Adds the space that a write takes besides its entries, after its last entry.
+    /// Adds the overhead of a write after its last entry.
     pub fn add_write_overhead(&mut self) {
         if let Some((_, last)) = self.ranges.back_mut() {
             *last += LogSizes::WRITE_OVERHEAD;

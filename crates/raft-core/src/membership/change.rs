@@ -1,5 +1,4 @@
-//! Changes of the membership: which membership results from a change, and how the leader performs
-//! the change (Raft paper, section 6; docs/rules.md, rule 8).
+//! Membership changes, and the membership that results from each (Raft paper, section 6).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,7 +13,7 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{NodeId, Position, Ticket};
 
-/// A change of the membership.
+/// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
     /// Performs these steps together. If more than one voter changes, there is a joint phase.
@@ -58,7 +57,7 @@ pub enum Step {
         /// The new data.
         context: Bytes,
     },
-    /// Records the id of a member's data directory, at the first contact.
+    /// Records the id of a member's data directory, on first contact.
     SetStorage {
         /// The member.
         id: NodeId,
@@ -74,28 +73,28 @@ pub enum InvalidChange {
     Empty,
     /// 0 is not a valid node id.
     NodeZero,
-    /// The node is a member already.
+    /// The node is already a member.
     AlreadyMember(NodeId),
-    /// The node is no member.
+    /// The node is not a member.
     NotMember(NodeId),
-    /// The node has a vote already.
+    /// The node is already a voter.
     AlreadyVoter(NodeId),
-    /// The node has no vote.
+    /// The node is not a voter.
     NotVoter(NodeId),
-    /// The id was removed earlier, and ids are never used again.
+    /// The id was removed earlier, and ids are never reused.
     IdUsed(NodeId),
-    /// The member's data directory has another id already.
+    /// A different data directory is already recorded for the member.
     OtherStorage(NodeId),
     /// No voter would be left.
     NoVoters,
-    /// The cluster is in no joint phase.
+    /// The cluster is not in a joint phase.
     NotJoint,
     /// The cluster is in a joint phase, which has to end first.
     Joint,
 }
 
 impl Raft {
-    /// Handles a request to change the membership.
+    /// Handles a membership change request.
     pub(crate) fn on_change_membership(
         &mut self,
         ticket: Ticket,
@@ -111,10 +110,10 @@ impl Raft {
         }
     }
 
-    /// The membership after a change, if the change is allowed now. There is one change at a time,
-    /// and the leader must know what is committed. Otherwise two leaders could each add one voter
-    /// to a different uncommitted membership, and the results could have disjoint majorities
-    /// (mailing list raft-dev, 2015).
+    /// The membership after a change, if the change is allowed now. Only one change may be in
+    /// progress, and the leader must have committed an entry of its own term. Otherwise two leaders
+    /// could each add a voter to a different uncommitted membership, and the results could have
+    /// disjoint majorities (raft-dev mailing list, 2015).
     fn next_membership(&self, change: &Change) -> Result<Membership, Rejection> {
         if !matches!(self.role, Role::Leader(_)) {
             return Err(Rejection::NotLeader);
@@ -157,8 +156,8 @@ impl Raft {
         }
     }
 
-    /// Acts on a committed membership: ends a joint phase, steps down if this leader is no voter
-    /// any more, and stops this node if it was removed.
+    /// Acts on a committed membership: leaves a joint phase, steps down if this leader is no longer
+    /// a voter, and stops this node if it was removed.
     pub(crate) fn act_on_committed_membership(&mut self, fx: &mut Effects) {
         if has_planted_bug!(self.config, LeavesUncommittedJoint) {
             self.leave_joint(fx);
@@ -186,7 +185,7 @@ impl Raft {
         }
     }
 
-    /// Appends a membership, which is current immediately.
+    /// Appends a membership, which takes effect immediately.
     fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> Position {
         let payload = next.encode();
         let index = self.append_entry(EntryKind::MEMBERSHIP, Membership::FORMAT, payload, fx);
@@ -322,8 +321,7 @@ impl Membership {
     }
 }
 
-/// How many voters differ. If at most one does, any majority of the old set and any of the new set
-/// share a voter.
+/// How many voters differ. If at most one does, any majorities of the old and the new set overlap.
 fn voters_changed(old: &BTreeSet<NodeId>, new: &BTreeSet<NodeId>) -> usize {
     old.symmetric_difference(new).count()
 }

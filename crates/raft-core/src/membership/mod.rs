@@ -1,4 +1,4 @@
-//! The members of the cluster, and which of them are voters.
+//! Cluster membership: voters, learners and quorums.
 //!
 //! A log entry holds a whole membership. The current one is that of the last membership entry in
 //! the log, committed or not, or the one that the log begins with
@@ -12,10 +12,10 @@
 //!       └──────────────────────▶ {a b}
 //! ```
 //!
-//! In the joint phase each decision needs a majority of the voters *and* a majority of the outgoing
-//! voters. A change of one voter needs no joint phase: any majority of the old set and any majority
-//! of the new set share a voter (thesis, section 4.1). Before any change, the leader must have
-//! committed an entry of its own term.
+//! In the joint phase (joint consensus), each decision needs a majority of the voters *and* a
+//! majority of the outgoing voters. A single-voter change needs no joint phase, since any
+//! majorities of the old and the new set overlap (thesis, section 4.1). Before any change, the
+//! leader must have committed an entry of its own term.
 
 mod change;
 mod codec;
@@ -51,11 +51,12 @@ pub struct Membership {
     pub leave: Leave,
 }
 
-/// What the membership says about one member.
+/// One member's record in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// The random id of its data directory. `None` until it is known. If a member has another id
-    /// later, its old directory with its votes and entries is lost (docs/rules.md, rule 13).
+    /// The random id of the member's data directory, or `None` until it is known. A different id
+    /// later means that the old directory is lost, with its votes and entries (docs/rules.md, rule
+    /// 13).
     pub storage_id: Option<u64>,
     /// The caller's data about the member, for example its name and addresses. The core does not
     /// read it.
@@ -78,7 +79,7 @@ impl Membership {
         Membership::new(ids.into_iter().map(|id| (id, Member::default())))
     }
 
-    /// A membership in which all are voters, as in a new cluster.
+    /// A membership in which every member is a voter, as in a new cluster.
     pub fn new(voters: impl IntoIterator<Item = (NodeId, Member)>) -> Membership {
         let members: BTreeMap<_, _> = voters.into_iter().collect();
         let voters = members.keys().copied().collect();
@@ -133,7 +134,7 @@ impl Membership {
     ///
     /// # Panics
     ///
-    /// If one is broken: the value was not made by this module.
+    /// If an invariant is broken, which means that the value was not built by this module.
     pub fn assert_valid(&self) {
         invariant!(self.is_valid(), "membership breaks its invariants: {self}");
     }
@@ -209,7 +210,7 @@ pub mod quorum {
     ///   values 9 7 4 | 4 2      five voters, majority 3 → 4
     /// ```
     pub fn reached(voters: &BTreeSet<NodeId>, value: impl Fn(NodeId) -> u64) -> u64 {
-        // Up to this many voters the values need no allocation.
+        // Up to this many voters, the values fit on the stack.
         const INLINE: usize = 16;
         if voters.is_empty() {
             return 0;

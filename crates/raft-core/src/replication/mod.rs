@@ -1,11 +1,10 @@
 //! The leader's side of log replication (Raft paper, section 5.3). `receive.rs` is the follower's
 //! side.
 //!
-//! The leader keeps a record of each peer ([`Progress`]), and updates it from the peer's answers.
-//! It sends entries without waiting for the answers to earlier ones. Old entries are not in memory:
-//! the core asks the caller to read them from the disk ([`Effect::Fetch`]), and sends them
-//! afterwards. A peer that needs purged entries gets a snapshot. Heartbeats keep followers from
-//! campaigning, carry the commit index, and confirm reads.
+//! The leader tracks each peer's [`Progress`] and updates it from the peer's responses. Appends are
+//! pipelined. Old entries are not in memory, so the core asks the caller to read them from disk
+//! ([`Effect::Fetch`]) before sending them. A peer that needs purged entries gets a snapshot.
+//! Heartbeats keep followers from campaigning, carry the commit index, and confirm reads.
 
 mod receive;
 
@@ -25,7 +24,7 @@ use crate::role::Role;
 use crate::status::PeerState;
 use crate::types::{Index, NodeId, Position, Time, TransferId};
 
-/// The progress of one peer.
+/// The replication progress of one peer: the paper's `matchIndex` and `nextIndex`.
 ///
 /// ```text
 ///   log     ═══════════════════════════════════
@@ -40,20 +39,20 @@ pub(crate) struct Progress {
     pub(crate) matched: Index,
     pub(crate) next: Index,
     pub(crate) mode: SendMode,
-    /// When the peer last answered in this term.
+    /// When the peer last responded in this term.
     pub(crate) contact: Time,
-    /// The health in its last answer to a heartbeat; `None` if unknown or outdated.
+    /// The health in its last heartbeat response; `None` if unknown or stale.
     pub(crate) health: Option<Health>,
-    /// The applied index in its last answer to a heartbeat.
+    /// The applied index in its last heartbeat response.
     pub(crate) applied: Index,
-    /// The newest round of heartbeats that it answered.
+    /// The newest heartbeat round that it acknowledged.
     pub(crate) confirmed: Round,
     /// The last commit index that was sent to it.
     sent_commit: Index,
-    /// The fetch from the disk that is in progress for this peer.
+    /// The in-flight fetch from disk for this peer.
     pub(crate) fetch: Option<PendingFetch>,
-    /// The peer got a snapshot in this term, or perhaps in an earlier one, and still lacks entries
-    /// after it. The leader does not purge these entries.
+    /// The peer received a snapshot in this term, or possibly an earlier one, and still lacks
+    /// entries after it. The leader does not purge those entries.
     is_catching_up: bool,
     /// When the leader last checked for a lost message.
     pub(crate) checked_at: Time,
@@ -64,55 +63,56 @@ pub(crate) struct Progress {
 /// What the leader sends to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum SendMode {
-    /// Searches for the last matching entry: one append, then wait for its answer.
+    /// Searches for the last matching entry, one append at a time.
     Probe {
-        /// The next append waits for an answer of the peer.
+        /// The next append waits for a response from the peer.
         waiting: bool,
     },
-    /// Sends appends without waiting for the answers to earlier ones.
+    /// Pipelines appends, without waiting for responses.
     Replicate(Inflight),
     /// Sends a snapshot and nothing else.
     Snapshot {
         id: TransferId,
         /// The snapshot covers at least this index.
         index: Index,
-        /// When the peer had received the whole snapshot.
+        /// When the peer finished receiving the snapshot.
         delivered_at: Option<Time>,
     },
 }
 
-/// A fetch of entries from the disk that is in progress.
+/// An in-flight fetch of entries from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingFetch {
     pub(crate) id: u64,
     pub(crate) first: Index,
 }
 
-/// The state of a removed peer. The leader sends messages to it until the peer has learned that its
+/// The state of a removed peer. The leader keeps sending to the peer until it knows that its
 /// removal is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Removal {
     /// The entry that removed it.
     pub(crate) index: Index,
-    /// The first round of heartbeats that informed it that this entry is committed.
+    /// The first heartbeat round that told the peer that this entry is committed.
     pub(crate) informed_in_round: Option<Round>,
     pub(crate) deadline: Time,
 }
 
-/// A peer that does not answer for this many election timeouts is away: no entries are kept for it.
-/// A restart takes less time.
+/// A peer that is silent for this many election timeouts is considered away, and no entries are
+/// retained for it. A restart takes less time.
 const AWAY_TIMEOUTS: u32 = 30;
 
-/// The same limit for a peer that has already acknowledged entries to this leader. If it restarts
-/// while it installs a snapshot, it replaces its state before it answers again, which takes longer.
+/// The same limit for a peer that has already acknowledged entries to this leader. If such a peer
+/// restarts while installing a snapshot, it replaces its state before responding, which takes
+/// longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The maximum time for which the leader sends messages to a removed peer (docs/rules.md, rule 8).
+/// How long the leader keeps sending to a removed peer at most (docs/rules.md, rule 8).
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Raft {
-    /// Sends each peer what it needs, within the limits. Appends do not wait for the leader's disk.
-    /// So the disks of leader and followers write at the same time (thesis, section 10.2.1).
+    /// Sends each peer what it needs, within the limits. Appends do not wait for the leader's disk,
+    /// so the leader and its followers write in parallel (thesis, section 10.2.1).
     pub(crate) fn replicate_to_all(&mut self, fx: &mut Effects) {
         let Role::Leader(leader) = &self.role else { return };
         let ids: Vec<NodeId> = leader.peers.keys().copied().collect();
@@ -156,7 +156,7 @@ impl Raft {
                 let needs_commit = peer.sent_commit < self.commit;
                 return if needs_commit { Need::Empty } else { Need::Nothing };
             }
-            // The entries that it needs are purged, so no answer to an append in flight can help.
+            // The entries it needs are purged, so no response to an in-flight append can help.
             SendMode::Replicate(_) if peer.next < self.log.summary().first_index() => true,
             SendMode::Replicate(inflight) if inflight.is_full(&self.config.limits) => {
                 return Need::Nothing;
@@ -237,8 +237,8 @@ impl Raft {
         fx.push(Effect::SendSnapshot { to: id, term, id: transfer });
     }
 
-    /// Asks the caller to read entries from the peer's `next` on. So a slow follower does not make
-    /// the leader's memory grow.
+    /// Asks the caller to read entries from disk, starting at the peer's `next`. This keeps a slow
+    /// follower from growing the leader's memory.
     fn fetch_for_peer(&mut self, id: NodeId, last: Index, fx: &mut Effects) {
         self.counter += 1;
         let fetch = self.counter;
@@ -257,8 +257,8 @@ impl Raft {
         });
     }
 
-    /// Handles entries that were read from the disk. They are sent only if the log was not replaced
-    /// in the meantime and all terms match (docs/rules.md, rule 7). Otherwise the leader would send
+    /// Handles entries fetched from disk. They are sent only if the log was not replaced in the
+    /// meantime and all terms match (docs/rules.md, rule 7). Otherwise the leader could send
     /// entries that it no longer has.
     pub(crate) fn on_fetched(
         &mut self,
@@ -293,8 +293,8 @@ impl Raft {
         }
         match entries.filter(|entries| self.are_in_log(first, entries)) {
             Some(entries) => self.send_append(node, entries, fx),
-            // The entries were purged since the request, or cannot be read. After the next answer
-            // to a heartbeat the leader tries again.
+            // The entries were purged in the meantime, or are unreadable. The leader retries after
+            // the next heartbeat response.
             None => {
                 if let Some((_, peer)) = self.peer(node) {
                     peer.probe(peer.next, true);
@@ -344,7 +344,7 @@ impl Raft {
         }
     }
 
-    /// The progress of a peer, if this node leads and the peer is known.
+    /// A peer's progress, if this node is the leader and knows the peer.
     pub(crate) fn peer(&mut self, id: NodeId) -> Option<(NodeId, &mut Progress)> {
         match &mut self.role {
             Role::Leader(leader) => leader.peers.get_mut(&id).map(|peer| (id, peer)),
@@ -352,7 +352,7 @@ impl Raft {
         }
     }
 
-    /// Handles the answer that a follower has all entries up to `matched` on its disk.
+    /// Handles a follower's acknowledgement that all entries up to `matched` are durable.
     pub(crate) fn on_append_accepted(&mut self, from: NodeId, matched: Index, fx: &mut Effects) {
         let last = self.log.last_index();
         let claims_all = has_planted_bug!(self.config, AcknowledgesAllSent);
@@ -364,10 +364,10 @@ impl Raft {
         }
     }
 
-    /// Handles the answer that a follower's log does not hold the entry before an append. Messages
-    /// may be repeated and reordered, so only a rejection of the current request counts
-    /// (docs/rules.md, rule 10). With an older rejection, the leader would send entries again that
-    /// the follower has.
+    /// Handles a follower's rejection of an append whose previous entry it does not have. Messages
+    /// may be duplicated and reordered, so only a rejection of the current request counts
+    /// (docs/rules.md, rule 10). A stale one would make the leader resend entries that the follower
+    /// has.
     pub(crate) fn on_append_rejected(
         &mut self,
         from: NodeId,
@@ -396,7 +396,7 @@ impl Raft {
         }
     }
 
-    /// Handles a follower's answer that it has a whole snapshot, or that it needed none.
+    /// Handles a follower's acknowledgement that it has a whole snapshot, or needed none.
     pub(crate) fn on_snapshot_ack(
         &mut self,
         from: NodeId,
@@ -423,7 +423,7 @@ impl Raft {
             peer.matched = peer.matched.max(matched);
             peer.replicate();
         } else {
-            // The answer belongs to an earlier transfer. It still proves that the entries up to
+            // The response belongs to an earlier transfer, but still proves that the entries up to
             // `matched` are durable.
             peer.acknowledge(matched);
             self.ignore(from, Ignored::Stale, fx);
@@ -458,8 +458,8 @@ impl Raft {
         }
     }
 
-    /// Handles a broken stream to a peer. What is not acknowledged may be lost, so sending begins
-    /// again after the last match, when the peer answers (docs/rules.md, rule 10).
+    /// Handles a broken stream to a peer. Unacknowledged appends may be lost, so replication
+    /// resumes after the match index once the peer responds (docs/rules.md, rule 10).
     pub(crate) fn on_peer_unreachable(&mut self, peer: NodeId) {
         if let Some((_, progress)) = self.peer(peer)
             && let SendMode::Replicate(_) | SendMode::Probe { .. } = progress.mode
@@ -478,7 +478,7 @@ impl Raft {
                 && removal.informed_in_round.is_none()
                 && commit.min(peer.matched) >= removal.index
             {
-                // This round informs the removed peer, so its answer ends the removal.
+                // This round informs the removed peer, so its response completes the removal.
                 removal.informed_in_round = Some(leader.reads.begin_round());
             }
         }
@@ -492,14 +492,14 @@ impl Raft {
         let keep_log_from = self.snapshots.keep_log_from;
         let Role::Leader(leader) = &self.role else { return };
         let Some(peer) = leader.peers.get(&id) else { return };
-        // At most what this follower has verified in this term. Its log may have a longer tail from
+        // Cap the commit index at the match index. The follower's log may have a longer tail from
         // an earlier term (docs/rules.md, rule 1).
         let (round, commit) = (leader.reads.round(), self.commit.min(peer.matched));
         self.send(id, Body::Heartbeat { round, commit, keep_log_from }, fx);
     }
 
-    /// Handles the answer to a heartbeat. If the follower lacks entries that were sent, a message
-    /// may have been lost. To find out, the leader sends an append without entries.
+    /// Handles a heartbeat response. If the follower lacks entries that were sent, a message may
+    /// have been lost, and the leader sends an empty append to find out.
     pub(crate) fn on_heartbeat_ack(
         &mut self,
         from: NodeId,
@@ -532,14 +532,13 @@ impl Raft {
                     && peer.checked_at.after(check_interval) <= now;
             }
             SendMode::Snapshot { index, delivered_at, .. } => {
-                // The peer received the whole snapshot, but no `SnapshotAck` came.
+                // The peer received the whole snapshot, but no `SnapshotAck` arrived.
                 if delivered_at.is_some_and(|at| at.after(timeout) <= now) {
                     if verified >= *index && *index >= base {
-                        // The peer accepted the snapshot. Either it is still installing it, or the
-                        // answer was lost. When the installation is done, the peer answers an
-                        // append without entries. The leader does not send the snapshot again: that
-                        // would be a newer one, and the log after the first one could be purged
-                        // before the peer has installed it.
+                        // The peer accepted the snapshot, and is either still installing it or its
+                        // response was lost. It will respond to an empty append once it is done. Do
+                        // not resend the snapshot: that would be a newer one, and the log after the
+                        // first could be purged before the peer has installed it.
                         *delivered_at = Some(now);
                         peer.next = index.next();
                         checks_for_loss = true;
@@ -562,12 +561,12 @@ impl Raft {
     }
 }
 
-/// The leader keeps the part of the log that members need after a snapshot.
+/// Log retention for members that are catching up from a snapshot.
 ///
-/// A member that has installed a snapshot needs the entries after it. During the installation
-/// clients write, and nodes take newer snapshots. If the log were purged up to those, the member
-/// would need another snapshot, again and again. So the leader keeps these entries until the member
-/// has them:
+/// A member that has installed a snapshot needs the entries after it. Meanwhile clients keep
+/// writing and nodes take newer snapshots. If the log were purged up to those, the member would
+/// need one snapshot after another. The leader therefore retains the entries until the member has
+/// them:
 ///
 /// ```text
 ///   log        ────────────────────────────────────────────────▶ last
@@ -575,16 +574,16 @@ impl Raft {
 ///   kept             ├───────────────────────────────────────▶
 /// ```
 ///
-/// Heartbeats carry the first index that is needed, and followers keep the same part, since one of
-/// them may lead next. [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) is the limit.
-/// Nothing is kept for a member that is away.
+/// Heartbeats carry the first index that is needed, and followers retain the same entries, since
+/// any of them may be the next leader. [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) is
+/// the limit. Nothing is retained for a member that is away.
 ///
 /// A member has caught up when it lacks only entries that every purge leaves at the end of the log
 /// ([`Limits::trailing_bytes`](crate::Limits::trailing_bytes)). It is not enough that it has the
 /// newest snapshot: the log may be purged again before the member has the entries after it.
 impl Raft {
-    /// The first entry that members that are catching up may need. A follower knows it from the
-    /// leader's last heartbeat.
+    /// The first entry that a member which is catching up may need. A follower learns it from the
+    /// leader's heartbeats.
     pub(crate) fn keep_log_from(&self) -> Option<Index> {
         match self.role {
             Role::Leader(_) => self.catching_up().map(|(_, needed)| needed).min(),
@@ -592,8 +591,8 @@ impl Raft {
         }
     }
 
-    /// Assumes that all peers are catching up if one was under the previous leader. A new leader
-    /// does not know which one.
+    /// Assumes that all peers are catching up if any was under the previous leader, since a new
+    /// leader does not know which.
     pub(crate) fn assume_catching_up(&mut self) {
         let was_any_catching_up = self.snapshots.keep_log_from.is_some();
         if let Role::Leader(leader) = &mut self.role {
@@ -601,7 +600,7 @@ impl Raft {
         }
     }
 
-    /// Checks whether a peer has caught up, given what it has applied.
+    /// Checks whether a peer has caught up, given its applied index.
     pub(crate) fn note_caught_up(&mut self, from: NodeId, applied: Index) {
         let (summary, tail) = (self.log.summary(), self.config.limits.trailing_bytes);
         if let Role::Leader(leader) = &mut self.role
@@ -632,8 +631,8 @@ impl Raft {
         };
         let away = self.config.election_timeout * AWAY_TIMEOUTS;
         let is_not_away = move |peer: &Progress| {
-            // A new leader keeps the log for all peers. A peer that has not answered this leader
-            // yet may have been away for days.
+            // A new leader retains the log for all peers. A peer that has not responded to this
+            // leader yet may have been away for days.
             let has_answered = peer.matched > Index::ZERO;
             let timeout = if has_answered { away.max(INSTALL_TIMEOUT) } else { away };
             peer.removal.is_none() && peer.contact.after(timeout) > self.now
@@ -649,8 +648,8 @@ impl Raft {
 
 /// What a peer needs next.
 enum Need {
-    /// Nothing now: the limit of appends in flight is reached, an answer is awaited, or the peer
-    /// has all.
+    /// Nothing for now: the in-flight window is full, a response is pending, or the peer is up to
+    /// date.
     Nothing,
     /// Entries from memory, up to and including this one.
     Entries(Index),
@@ -658,7 +657,7 @@ enum Need {
     Fetch(Index),
     /// A snapshot, since the log no longer has the entries.
     Snapshot,
-    /// An append without entries, to find the match or to send the commit index.
+    /// An empty append, to find the match index or to send the commit index.
     Empty,
 }
 
@@ -681,8 +680,8 @@ impl Progress {
         }
     }
 
-    /// Handles an acknowledgement up to `matched`. Once a match is known, the leader need not wait
-    /// for each answer any more ([`SendMode::Replicate`]).
+    /// Handles an acknowledgement up to `matched`. Once the match index is known, appends can be
+    /// pipelined ([`SendMode::Replicate`]).
     fn acknowledge(&mut self, matched: Index) {
         self.matched = self.matched.max(matched);
         self.next = self.next.max(self.matched.next());
@@ -697,28 +696,28 @@ impl Progress {
         }
     }
 
-    /// Starts to send appends without waiting for answers, from the entry after the match on.
+    /// Starts pipelining appends after the match index.
     fn replicate(&mut self) {
         self.mode = SendMode::Replicate(Inflight::default());
         self.next = self.matched.next();
         self.fetch = None;
     }
 
-    /// Searches for the last matching entry again, from `next` on. What is in flight no longer
-    /// counts. With `waiting`, the first append waits for an answer of the peer.
+    /// Starts probing for the last matching entry at `next`, and forgets the in-flight appends.
+    /// With `waiting`, the first append waits for a response from the peer.
     fn probe(&mut self, next: Index, waiting: bool) {
         self.mode = SendMode::Probe { waiting };
         self.next = next.max(self.matched.next());
         self.fetch = None;
     }
 
-    /// Whether the peer would accept the leadership.
+    /// Whether the peer would accept a leadership transfer.
     pub(crate) fn can_lead(&self) -> bool {
         self.health < Some(Health::StateHangs)
     }
 
-    /// Whether the peer can install a snapshot now. While it is installing one, it would discard
-    /// another one.
+    /// Whether the peer can install a snapshot now. During an installation it would discard a
+    /// second snapshot.
     fn can_install(&self) -> bool {
         self.health.is_some() && self.can_lead()
     }
@@ -757,8 +756,8 @@ impl Progress {
     }
 }
 
-/// The appends in flight to one follower, oldest first: the last index and the size of each. Their
-/// number and size are limited.
+/// The window of in-flight appends to one follower, oldest first, with the last index and size of
+/// each. Both their number and their total size are limited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Inflight {
     appends: VecDeque<(Index, u64)>,
@@ -771,7 +770,7 @@ impl Inflight {
         self.bytes += bytes;
     }
 
-    /// Removes the appends up to `matched`, which are answered.
+    /// Removes the acknowledged appends, up to `matched`.
     fn free(&mut self, matched: Index) {
         while let Some((_, bytes)) = self.appends.front().filter(|(last, _)| *last <= matched) {
             self.bytes -= bytes;
@@ -779,7 +778,7 @@ impl Inflight {
         }
     }
 
-    /// Whether the leader must wait for an answer. One append is always allowed, however large.
+    /// Whether the leader must wait for a response. One append is always allowed, however large.
     fn is_full(&self, limits: &Limits) -> bool {
         self.appends.len() as u64 >= limits.inflight_messages || self.bytes >= limits.inflight_bytes
     }

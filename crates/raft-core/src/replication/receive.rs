@@ -26,7 +26,7 @@ impl Raft {
         if !self.agrees_at(prev) {
             let found = self.log.summary().last_at_most(prev.index.prev(), prev.term);
             let hint = found.unwrap_or(self.log.summary().base());
-            // This asserts nothing about the disk. In the worst case the leader sends more than
+            // A rejection makes no claim about the disk. At worst the leader sends more than
             // necessary.
             self.send(from, Body::AppendRejected { prev: prev.index, hint }, fx);
             return;
@@ -43,16 +43,16 @@ impl Raft {
         let Some(follower) = self.follower() else { return };
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
-        // After the verified part, the log may have a tail from an earlier term. The leader's
-        // commit index says nothing about that tail.
+        // Beyond the verified prefix, the log may have a tail from an earlier term, to which the
+        // leader's commit index does not apply.
         self.commit = self.commit.max(commit.min(self.may_commit_to(verified)));
-        // `send_durable` holds the answer until all writes so far are on the disk. So the leader
-        // never counts an entry that this node can lose.
+        // `send_durable` holds the response until all writes so far are durable, so the leader
+        // never counts an entry that this node could lose.
         //
-        // An answer without new entries waits too, because the new term must also be on the disk.
+        // A response without new entries waits too, because the new term must also be durable.
         // Otherwise an acknowledged entry can be lost: this node adopts term 2, acknowledges
-        // entries that it already had, crashes, and restarts in term 1. Then it accepts a delayed
-        // append of the leader of term 1, which replaces these entries.
+        // entries that it already had, crashes, and restarts in term 1. It then accepts a delayed
+        // append from the leader of term 1, which replaces those entries.
         let is_new = self.log.writes().last_issued() > issued;
         if has_planted_bug!(self.config, EarlyAcknowledgement) && !is_new {
             self.send(from, Body::AppendAccepted { matched: verified }, fx);
@@ -62,7 +62,7 @@ impl Raft {
     }
 
     /// Handles a heartbeat from the leader of this term. Members that are catching up may need the
-    /// log from the entry `keep_log_from` on, so this node does not purge it.
+    /// entries from `keep_log_from` on, so this node does not purge them.
     pub(crate) fn on_heartbeat(
         &mut self,
         from: NodeId,
@@ -81,10 +81,10 @@ impl Raft {
         self.purge_kept_entries(fx);
     }
 
-    /// Whether the memory is full of committed entries that the state machine has not applied. The
-    /// leader does not know: acknowledgements only say what is on the disk, so it sends more and
-    /// more. Uncommitted entries are no reason to reject an append, since the new entries may be
-    /// needed to commit them.
+    /// Whether the cache is full of committed entries that the state machine has not applied. The
+    /// leader cannot tell, since acknowledgements cover only the disk, so it keeps sending.
+    /// Uncommitted entries are no reason to drop an append: the new entries may be needed to commit
+    /// them.
     fn state_is_behind(&self) -> bool {
         let limits = &self.config.limits;
         let limit = limits.cached_bytes.saturating_add(limits.pending_bytes);
@@ -124,8 +124,8 @@ impl Raft {
         if prev.term > self.hard_state.term { Err(BadAppend::Malformed) } else { Ok(()) }
     }
 
-    /// Appends the entries that the log does not have. Only a conflict replaces entries. A delayed
-    /// append must not remove what came after it.
+    /// Appends the entries that the log does not have yet. Only a conflict truncates the log: a
+    /// delayed append must not remove later entries.
     fn append_new(&mut self, mut entries: Vec<Entry>, fx: &mut Effects) -> Result<(), BadAppend> {
         let summary = self.log.summary();
         let has_bug = has_planted_bug!(self.config, AppendEndsLog);
