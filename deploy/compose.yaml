@@ -12,7 +12,7 @@ x-member: &member
   security_opt: [no-new-privileges]
   environment:
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-    # These two count only for a member whose volume is empty.
+    # These two apply only to a member with an empty volume.
     ETCD_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
     ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}
     ETCD_AUTO_COMPACTION_RETENTION: 1h
@@ -48,7 +48,7 @@ services:
       - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
       - ./monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
 
-  # An OpenTelemetry Collector with pages for traces. It keeps the last 100,000 in memory.
+  # An OpenTelemetry Collector with a UI for traces. It keeps the last 100,000 in memory.
   jaeger:
     image: ${JAEGER_IMAGE:-jaegertracing/jaeger:2.12.0}
     restart: unless-stopped

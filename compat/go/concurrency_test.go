@@ -37,7 +37,7 @@ func TestMutex(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, owned.Succeeded)
 
-	// The end of a session releases its locks.
+	// Closing a session releases its locks.
 	go func() { locked <- first.Lock(ctx) }()
 	require.NoError(t, secondSession.Close())
 	require.NoError(t, <-locked)
@@ -65,10 +65,10 @@ func TestElection(t *testing.T) {
 	require.Equal(t, "second", string(leader.Kvs[0].Value))
 }
 
-// Many transfers at the same time do not change the sum of the accounts.
+// Concurrent transfers preserve the sum of the accounts.
 func TestSoftwareTransactions(t *testing.T) {
-	// All reads of a transaction use the revision of the first one. A member that has not applied
-	// this revision yet would refuse them, so this client uses one member.
+	// All reads in a transaction use the revision of the first one. A member that has not applied that
+	// revision yet would reject them, so this client uses a single member.
 	client, ctx := connect(t, configOfOneMember()), contextWithLimit(t)
 	const accounts, workers, transfers = 4, 4, 20
 	for account := range accounts {

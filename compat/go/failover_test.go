@@ -15,8 +15,8 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-// Each member in turn is killed and started again while clients write, watch, hold a lease and
-// take turns with a lock. So each stream breaks, whichever member it was connected to.
+// Each member in turn is killed and restarted while clients write, watch, hold a lease and contend
+// for a lock. So every stream breaks, whichever member it was connected to.
 func TestMembersKilledInTurn(t *testing.T) {
 	client := connect(t, configWithToken(t))
 	ctx, cancel := context.WithTimeout(context.Background(), 5*limit)
@@ -38,7 +38,7 @@ func TestMembersKilledInTurn(t *testing.T) {
 
 	var failures error
 	var mutex sync.Mutex
-	// Keeps an error for the end of the test, and ignores nil.
+	// Records an error to report at the end of the test. Ignores nil.
 	keep := func(err error) {
 		mutex.Lock()
 		defer mutex.Unlock()
@@ -88,8 +88,9 @@ func TestMembersKilledInTurn(t *testing.T) {
 	require.Equal(t, eventsUntil(t, history, end.Header.Revision), eventsUntil(t, watch, end.Header.Revision))
 }
 
-// configWithToken returns settings with a token in place of the password, if there is one. With a
-// password, the client logs in for each new stream, and ends its watches if the leader changes then.
+// configWithToken returns a config with a token instead of the password, if there is one. With a
+// password, the client logs in for each new stream, and closes its watches if the leader changes at
+// that moment.
 func configWithToken(t *testing.T) clientv3.Config {
 	settings := config()
 	if settings.Username != "" {
@@ -100,7 +101,7 @@ func configWithToken(t *testing.T) clientv3.Config {
 	return settings
 }
 
-// countUnderLock increments a counter by separate reads and writes, and returns how often.
+// countUnderLock increments a counter with separate reads and writes, and returns how many times.
 func countUnderLock(ctx context.Context, client *clientv3.Client, done <-chan struct{}, keep func(error)) (count int) {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(20))
 	if err != nil {
@@ -119,7 +120,7 @@ func countUnderLock(ctx context.Context, client *clientv3.Client, done <-chan st
 			}
 			return err
 		}))
-		// Nobody else writes meanwhile, so the same write may be repeated.
+		// The lock excludes other writers, so this write is idempotent.
 		keep(retry(ctx, func() error {
 			_, err := client.Put(ctx, "failover/counter", strconv.Itoa(value+1))
 			return err
@@ -130,8 +131,8 @@ func countUnderLock(ctx context.Context, client *clientv3.Client, done <-chan st
 	return count
 }
 
-// retry repeats a call that may be repeated, until it succeeds. The client itself repeats only
-// reads, and writes that no member has received.
+// retry repeats an idempotent call until it succeeds. The client itself retries only reads, and
+// writes that no member has received.
 func retry(ctx context.Context, call func() error) error {
 	for {
 		err := call()

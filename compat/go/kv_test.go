@@ -68,7 +68,7 @@ func TestRanges(t *testing.T) {
 	}
 }
 
-// summary writes a response in one line.
+// summary formats a response as one line.
 func summary(found *clientv3.GetResponse) string {
 	var line strings.Builder
 	for _, kv := range found.Kvs {
@@ -109,7 +109,7 @@ func TestTransactions(t *testing.T) {
 	require.NoError(t, err)
 	require.True(t, created.Succeeded)
 
-	refused, err := client.Txn(ctx).
+	failed, err := client.Txn(ctx).
 		If(
 			clientv3.Compare(clientv3.Value("txn/a"), "=", "1"),
 			clientv3.Compare(clientv3.Version("txn/").WithPrefix(), ">", 1),
@@ -125,15 +125,15 @@ func TestTransactions(t *testing.T) {
 		).
 		Commit()
 	require.NoError(t, err)
-	require.False(t, refused.Succeeded)
-	require.Equal(t, created.Header.Revision+1, refused.Header.Revision)
-	inner := refused.Responses[0].GetResponseTxn()
+	require.False(t, failed.Succeeded)
+	require.Equal(t, created.Header.Revision+1, failed.Header.Revision)
+	inner := failed.Responses[0].GetResponseTxn()
 	require.True(t, inner.Succeeded)
 	require.Equal(t, "1", string(inner.Responses[0].GetResponsePut().PrevKv.Value))
-	require.Equal(t, "a=1 b=2 of 2", summary((*clientv3.GetResponse)(refused.Responses[1].GetResponseRange())))
+	require.Equal(t, "a=1 b=2 of 2", summary((*clientv3.GetResponse)(failed.Responses[1].GetResponseRange())))
 }
 
-// The client turns the errors of the server into its own by their text.
+// The client maps the server's errors to its own by their text.
 func TestErrors(t *testing.T) {
 	client, ctx := connect(t, config()), contextWithLimit(t)
 	put, err := client.Put(ctx, "errors/a", "1")

@@ -1,8 +1,8 @@
 // Package compat tests etcd's Go client against a running cluster.
 //
-// All tests use the same cluster, one after the other. Each has its own prefix for its keys.
+// All tests share one cluster and run sequentially, each with its own key prefix.
 //
-// ../run sets the variables of the environment and describes them.
+// ../run sets and documents the environment variables.
 package compat
 
 import (
@@ -20,11 +20,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// The time that any single condition may take. A member that was killed needs some seconds until
-// it serves again.
+// The timeout for any single condition. A killed member needs several seconds to serve again.
 const limit = time.Minute
 
-// config returns the settings of a client of all members.
+// config returns the config of a client that uses all members.
 func config() clientv3.Config {
 	return clientv3.Config{
 		Endpoints:            strings.Split(os.Getenv("ENDPOINTS"), ","),
@@ -53,8 +52,8 @@ func tlsConfig() *tls.Config {
 	return settings
 }
 
-// configOfOneMember returns the settings of a client of one member. A client of several members may
-// read from one that has not applied the client's last write yet.
+// configOfOneMember returns the config of a client that uses one member. A client with several
+// endpoints may read from a member that has not applied its last write yet.
 func configOfOneMember() clientv3.Config {
 	settings := config()
 	settings.Endpoints = settings.Endpoints[:1]
@@ -70,14 +69,14 @@ func connect(t *testing.T, config clientv3.Config) *clientv3.Client {
 	return client
 }
 
-// contextWithLimit returns a context that ends with the limit, or with the test.
+// contextWithLimit returns a context that is cancelled at the timeout or when the test ends.
 func contextWithLimit(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// kill ends a member's process, and start brings it back and waits until it serves.
+// kill kills a member's process; start restarts it and waits until it serves.
 func kill(member int) error  { return command("kill", member) }
 func start(member int) error { return command("start", member) }
 
@@ -102,8 +101,8 @@ func next(t *testing.T, watch clientv3.WatchChan) clientv3.WatchResponse {
 	}
 }
 
-// nextEvents returns the next events of a watch, as many as wanted, whatever the number of
-// responses that they arrive in.
+// nextEvents returns the given number of events from a watch, however they are split into
+// responses.
 func nextEvents(t *testing.T, watch clientv3.WatchChan, count int) []*clientv3.Event {
 	t.Helper()
 	var events []*clientv3.Event
@@ -116,7 +115,7 @@ func nextEvents(t *testing.T, watch clientv3.WatchChan, count int) []*clientv3.E
 	return events
 }
 
-// describe writes an event as one line: "put key value", or "delete key".
+// describe formats an event as one line: "put key value", or "delete key".
 func describe(event *clientv3.Event) string {
 	if event.Type == clientv3.EventTypeDelete {
 		return "delete " + string(event.Kv.Key)

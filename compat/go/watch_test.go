@@ -35,7 +35,7 @@ func TestWatch(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"put watch/b 1", "put watch/c 1"}, describeAll(next(t, watch).Events))
 
-	// The history again, from the first event on.
+	// Replay the history from the first event.
 	past := client.Watch(ctx, "watch/", clientv3.WithPrefix(), clientv3.WithRev(events[0].Kv.ModRevision))
 	require.Equal(t, describeAll(events), describeAll(nextEvents(t, past, 5)[:3]))
 }
@@ -87,7 +87,7 @@ func TestWatchProgress(t *testing.T) {
 	other, err := client.Put(ctx, "elsewhere", "1")
 	require.NoError(t, err)
 
-	// A member answers with what it has applied, which may be less at first.
+	// A member reports what it has applied, which may lag at first.
 	require.Eventually(t, func() bool {
 		require.NoError(t, client.RequestProgress(ctx))
 		response := next(t, watch)
@@ -95,7 +95,7 @@ func TestWatchProgress(t *testing.T) {
 		return response.Header.Revision >= other.Header.Revision
 	}, limit, limit/1000)
 
-	// This watch gets notifications without asking, at the interval that the members were started with.
+	// This watch gets periodic progress notifications, at the members' configured interval.
 	notified := client.Watch(ctx, "progress/", clientv3.WithPrefix(), clientv3.WithProgressNotify())
 	for range 2 {
 		response := next(t, notified)
@@ -133,7 +133,7 @@ func TestCancelledWatch(t *testing.T) {
 	cancelled, cancel := context.WithCancel(ctx)
 	watch := client.Watch(cancelled, "cancel/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	require.True(t, next(t, watch).Created)
-	// Another watcher on the same stream goes on.
+	// Another watcher on the same stream is unaffected.
 	other := client.Watch(ctx, "cancel/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	require.True(t, next(t, other).Created)
 	cancel()

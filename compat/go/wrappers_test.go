@@ -33,8 +33,8 @@ func TestNamespace(t *testing.T) {
 	require.Equal(t, [][]byte{[]byte("a")}, remaining.Keys)
 }
 
-// One client at a time owns a key and answers reads of it from its cache. Before another client
-// writes the key, the owner gives it up.
+// One client at a time owns a key and serves reads of it from its cache. The owner gives up the key
+// before another client writes it.
 func TestLeasing(t *testing.T) {
 	client, ctx := connect(t, config()), contextWithLimit(t)
 	first, closeFirst, err := leasing.NewKV(connect(t, config()), "leasing-owner/")
@@ -88,10 +88,10 @@ func TestMirror(t *testing.T) {
 	require.Equal(t, "delete mirror/0000", describe(nextEvents(t, updates, 1)[0]))
 }
 
-// Reads that any member answers from its own state never go back in time.
+// Serializable reads never go back in time, whichever member serves them.
 func TestOrdering(t *testing.T) {
 	client, ctx := connect(t, config()), contextWithLimit(t)
-	// Called for a response that is older than an earlier one. Without an error, the read is repeated.
+	// Called for a response that is older than an earlier one. Returning nil retries the read.
 	readAgain := func(clientv3.Op, clientv3.OpResponse, int64) error { return ctx.Err() }
 	ordered := ordering.NewKV(client.KV, readAgain)
 	for number := range 100 {

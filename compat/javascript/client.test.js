@@ -7,7 +7,7 @@ const { after, test } = require('node:test');
 const { setTimeout: sleep } = require('node:timers/promises');
 const { Etcd3, EtcdPermissionDeniedError } = require('etcd3');
 
-// ../run sets the variables of the environment and describes them.
+// ../run sets and documents the environment variables.
 const { CACERT, CERT, KEY, USERNAME, PASSWORD } = process.env;
 const credentials = CACERT && {
   rootCertificate: readFileSync(CACERT),
@@ -37,9 +37,9 @@ test('transactions', limit, async () => {
   const create = () =>
     client.if('js-txn', 'Create', '==', 0).then(client.put('js-txn').value('1')).else(client.get('js-txn')).commit();
   assert.equal((await create()).succeeded, true);
-  const refused = await create();
-  assert.equal(refused.succeeded, false);
-  assert.equal(refused.responses[0].response_range.kvs[0].value.toString(), '1');
+  const failed = await create();
+  assert.equal(failed.succeeded, false);
+  assert.equal(failed.responses[0].response_range.kvs[0].value.toString(), '1');
 
   await client.stm().transact(async (txn) => {
     const value = await txn.get('js-txn').number();
@@ -69,8 +69,8 @@ test('leases', limit, async () => {
   while (await client.get('js-lease').exists()) await sleep(100);
 
   const revoked = client.lease(600);
-  // If a renewal is answered after `revoke` was called, the client leaves a timer for the whole TTL,
-  // and Node does not exit.
+  // If a renewal's response arrives after `revoke` was called, the client leaks a timer for the
+  // whole TTL, and Node does not exit.
   await once(revoked, 'keepaliveSucceeded');
   await revoked.put('js-lease').value('2');
   await revoked.revoke();
@@ -120,7 +120,7 @@ test('each member is killed in turn', limit, async () => {
   await watcher.cancel();
 });
 
-// The client does not repeat a write itself.
+// The client does not retry writes itself.
 async function repeat(call) {
   for (;;) {
     try {

@@ -3,7 +3,7 @@
 Patroni keeps its state in the cluster. The standby must become the primary, with all rows whose
 commit was acknowledged. The old primary must come back as its standby.
 
-`../run` sets the variables of the environment and describes them.
+`../run` sets and documents the environment variables.
 """
 
 import glob
@@ -22,7 +22,7 @@ WORK = pathlib.Path(os.environ["WORK"])
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 PORT = int(os.environ["PORT"])
 SECONDS = 120
-# Patroni's settings have the names of the variables.
+# Patroni's settings are named like the environment variables.
 TLS = {name.lower(): os.environ[name] for name in ("CACERT", "CERT", "KEY") if name in os.environ}
 LOGIN = {name.lower(): os.environ[name] for name in ("USERNAME", "PASSWORD") if name in os.environ}
 
@@ -48,7 +48,7 @@ class Database:
             },
             "bootstrap": {
                 "dcs": {
-                    # The least values that Patroni accepts together.
+                    # The smallest combination of values that Patroni accepts.
                     "ttl": 20, "loop_wait": 2, "retry_timeout": 5,
                     # A commit waits for the standby, so that a failover loses no row.
                     "synchronous_mode": True,
@@ -75,7 +75,7 @@ class Database:
         self.patroni = subprocess.Popen([command, self.config], stdout=log, stderr=log)
 
     def kill(self):
-        """Ends Patroni first, because it would start the database again."""
+        """Kills Patroni first, because it would restart the database."""
         self.patroni.kill()
         self.patroni.wait()
         postmaster = int((self.data / "postmaster.pid").read_text().splitlines()[0])
@@ -85,7 +85,7 @@ class Database:
         os.waitpid(postmaster, 0)
 
     def roles(self):
-        """What each database is, as this Patroni reads it from the cluster."""
+        """The role of each database, as this Patroni reads it from the cluster."""
         with urllib.request.urlopen(f"http://{self.api}/cluster", timeout=5) as answer:
             return {member["name"]: f"{member['role']} {member['state']}" for member in json.load(answer)["members"]}
 
@@ -99,7 +99,7 @@ class Database:
             connection.close()
 
     def insert(self, first, last):
-        """Writes each row in a transaction of its own."""
+        """Writes each row in its own transaction."""
         for number in range(first, last + 1):
             self.run(f"INSERT INTO rows VALUES ({number})")
 
@@ -125,7 +125,7 @@ def wait_until(what, condition):
 
 
 def leader_of_cluster():
-    """The number of the member that leads."""
+    """The leader's member number."""
     context = ssl.create_default_context(cafile=TLS.get("cacert"))
     if "cert" in TLS:
         context.load_cert_chain(TLS["cert"], TLS["key"])

@@ -1,6 +1,6 @@
 """Tests of Python's clients. Each test may take SECONDS.
 
-`../run` sets the variables of the environment and describes them.
+`../run` sets and documents the environment variables.
 """
 
 import os
@@ -65,9 +65,9 @@ class Grpc(TimeLimitedTest):
         client = self.connect("restricted")
         client.put("restricted/python", "1")
         self.assertEqual(client.get("restricted/python")[0], b"1")
-        with self.assertRaises(grpc.RpcError) as refusal:
+        with self.assertRaises(grpc.RpcError) as denied:
             client.put("other", "1")
-        self.assertEqual(refusal.exception.code(), grpc.StatusCode.PERMISSION_DENIED)
+        self.assertEqual(denied.exception.code(), grpc.StatusCode.PERMISSION_DENIED)
 
     def test_keys(self):
         self.client.put("python/a", "1")
@@ -139,7 +139,7 @@ class Grpc(TimeLimitedTest):
         wait_until(has_put)
         self.assertEqual(client.get("python-failover")[0], b"2")
         control("start", used)
-        # Other tests share this connection, which gRPC opens again after a pause.
+        # Other tests share this connection, which gRPC reopens after a backoff.
         grpc.channel_ready_future(endpoints[used - 1].channel).result()
 
 
@@ -150,7 +150,7 @@ class Gateway(TimeLimitedTest):
         super().setUp()
         host, port = ADDRESSES[0]
         self.client = etcd3gw.client(host, int(port), timeout=SECONDS, protocol="https" if HAS_TLS else "http", **TLS)
-        # Otherwise REQUESTS_CA_BUNDLE, where it is set, replaces the authority that was just given.
+        # Otherwise REQUESTS_CA_BUNDLE, if set, would override this CA.
         self.client.session.trust_env = False
         if USERNAME:
             self.log_in(USERNAME)
@@ -165,9 +165,9 @@ class Gateway(TimeLimitedTest):
         self.log_in("restricted")
         self.client.put("restricted/gateway", "1")
         self.assertEqual(self.client.get("restricted/gateway"), [b"1"])
-        with self.assertRaises(etcd3gw.exceptions.Etcd3Exception) as refusal:
+        with self.assertRaises(etcd3gw.exceptions.Etcd3Exception) as denied:
             self.client.put("other", "1")
-        self.assertIn("permission denied", refusal.exception.detail_text)
+        self.assertIn("permission denied", denied.exception.detail_text)
 
     def test_keys(self):
         self.assertTrue(self.client.create("gateway/a", "1"))

@@ -1,30 +1,30 @@
-# docs/deploy.md has the steps for all changes of a running cluster.
+# See docs/deploy.md before you change any of these on a running cluster.
 
 image:
   repository: ghcr.io/balsa-kv/balsa
-  # By default the version of the chart.
+  # Defaults to the chart's version.
   tag: ""
   pullSecrets: []
 
 # In a running cluster, add or remove the member with kvctl first, and change this by one.
 members: 3
 
-# What a member with an empty volume does: "new" founds the cluster, "existing" joins it.
-# Set it to "existing" once the cluster runs. Then lost volumes never result in an empty store.
+# What a member with an empty volume does: "new" bootstraps the cluster, "existing" joins it. Set it
+# to "existing" once the cluster is running, so that lost volumes never yield an empty store.
 clusterState: new
 
-# Flags of balsa, without "--". Write large numbers in quotes.
+# Flags for balsa, without "--". Quote large numbers.
 flags:
   auto-compaction-retention: 1h
   metrics: extensive
 
 storage:
-  # Kubernetes does not allow a change of these two later.
+  # Kubernetes does not allow changing these two later.
   size: 10Gi
   className: ""
 
 tls:
-  # A Secret with ca.crt, tls.crt and tls.key. With it, clients and members need certificates.
+  # A Secret with ca.crt, tls.crt and tls.key. Enables mutual TLS for clients and members.
   secret: ""
   # The common name in that certificate. Only its holders may use the peer port.
   commonName: member
@@ -35,10 +35,10 @@ service:
   annotations: {}
 
 backup:
-  # A PersistentVolumeClaim for the backups. Without it there are none. All members read it
-  # during a restore, so it needs the access mode ReadWriteMany.
+  # A PersistentVolumeClaim for backups; without it, none are taken. All members read it during a
+  # restore, so it needs the access mode ReadWriteMany.
   claim: ""
-  # Each schedule has one file, NAME.db, which it replaces. Set a schedule to null to drop it.
+  # Each schedule overwrites its own file, NAME.db. Set a schedule to null to disable it.
   schedules:
     monday: 0 3 * * 1
     tuesday: 0 3 * * 2
@@ -47,13 +47,13 @@ backup:
     friday: 0 3 * * 5
     saturday: 0 3 * * 6
     sunday: 0 3 * * 0
-  # A Secret like tls.secret, which is the default. With users, its certificate must name one
-  # that has the role root.
+  # A Secret in the format of tls.secret, which is the default. With authentication, its certificate
+  # must name a user with the root role.
   secret: ""
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
-# A file in backup.claim, from which a new installation gets its data.
+# A file in backup.claim to restore a new installation from.
 restore: ""
 
 resources:

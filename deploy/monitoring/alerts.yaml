@@ -1,4 +1,4 @@
-# Alerts for Prometheus. They need one job for each cluster, with "balsa" in its name.
+# Prometheus alerts. They expect one job per cluster, with "balsa" in the job name.
 groups:
   - name: balsa
     rules:
@@ -7,21 +7,21 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
+          summary: "{{ $labels.instance }} is down."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#replace-a-member
       - alert: BalsaMemberUnreachable
         expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach the member {{ $labels.To }}."
+          summary: "{{ $labels.instance }} cannot reach member {{ $labels.To }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaNoMajority
         expr: sum by (job) (up{job=~".*balsa.*"}) <= count by (job) (up{job=~".*balsa.*"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No majority of {{ $labels.job }} answers."
+          summary: "{{ $labels.job }} has no majority of its members up."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
       - alert: BalsaNoLeader
         expr: etcd_server_has_leader{job=~".*balsa.*"} == 0
@@ -42,7 +42,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}. Puts are rejected."
+          summary: "Member {{ $labels.server_id }} has the {{ $labels.alarm_type }} alarm. Puts are rejected."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#membership-and-startup-errors
       - alert: BalsaSpaceLow
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*balsa.*"} / etcd_server_quota_backend_bytes > 0.7
@@ -56,40 +56,40 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "More than 1 % of the writes to the log of {{ $labels.instance }} take over 250 ms."
+          summary: "More than 1 % of the log writes on {{ $labels.instance }} take over 250 ms."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
       - alert: BalsaDiskFails
         expr: increase(balsa_disk_failures_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} has rejected an operation."
+          summary: "A disk operation has failed on {{ $labels.instance }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-failed-or-corrupt-disk
       - alert: BalsaApplyLags
         expr: etcd_server_proposals_committed_total{job=~".*balsa.*"} - etcd_server_proposals_applied_total > 5000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has not applied more than 5,000 committed entries."
+          summary: "{{ $labels.instance }} has more than 5,000 committed entries waiting to be applied."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
       - alert: BalsaWritesFail
         expr: rate(etcd_server_proposals_failed_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes at {{ $labels.instance }} time out."
+          summary: "Writes on {{ $labels.instance }} are timing out."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#client-errors
       - alert: BalsaOverloaded
         expr: rate(balsa_requests_refused_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} rejects requests because there are too many."
+          summary: "{{ $labels.instance }} is overloaded and rejects requests."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/limits.md#overload
       - alert: BalsaMessagesDamaged
         expr: increase(balsa_peer_messages_damaged_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has received damaged messages."
+          summary: "{{ $labels.instance }} has received corrupt messages."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaCertificateExpires
         expr: balsa_tls_certificate_expiry_seconds{job=~".*balsa.*"} - time() < 14 * 86400

@@ -5,7 +5,7 @@ global:
 rule_files: [alerts.yaml]
 
 scrape_configs:
-  # The alerts need one job for each cluster, with "balsa" in its name.
+  # The alerts expect one job per cluster, with "balsa" in the job name.
   - job_name: balsa
     static_configs:
       - targets: ["n1:2379", "n2:2379", "n3:2379"]

@@ -3,7 +3,7 @@ app.kubernetes.io/name: balsa
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* The pods of backups must not match this. */}}
+{{/* Backup pods must not match this. */}}
 {{- define "balsa.memberLabels" -}}
 {{ include "balsa.labels" . }}
 app.kubernetes.io/component: member
@@ -13,7 +13,7 @@ app.kubernetes.io/component: member
 {{ if .Values.tls.secret }}https{{ else }}http{{ end }}
 {{- end }}
 
-{{/* The host name of a member is that of its pod, a dot, and this. */}}
+{{/* The domain of the members: a member's host name is POD.DOMAIN. */}}
 {{- define "balsa.domain" -}}
 {{ .Release.Name }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
@@ -21,7 +21,7 @@ app.kubernetes.io/component: member
 {{/* What all pods have in common. */}}
 {{- define "balsa.pod" -}}
 automountServiceAccountToken: false
-# For a Service named etcd or kvctl, Kubernetes would set variables that the programs read.
+# For a Service named etcd or kvctl, Kubernetes would set variables that the binaries read.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true

@@ -20,8 +20,8 @@
 {{- if and .Values.restore (not .Values.backup.claim) }}
 {{- fail "restore needs backup.claim" }}
 {{- end }}
-# These settings count only for a member whose volume is empty. They are not in the StatefulSet,
-# so that a change restarts no member.
+# These settings apply only to a member with an empty volume. They live outside the StatefulSet so
+# that changing them restarts no member.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -49,10 +49,10 @@ metadata:
 spec:
   replicas: {{ $members }}
   serviceName: {{ $name }}-members
-  # No member is ready before a majority runs. Updates still restart one member at a time.
+  # No member is ready until a majority is running. Updates still roll one member at a time.
   podManagementPolicy: Parallel
-  # A new pod has a new address. The others must find it before the next one stops, and the
-  # cluster's DNS keeps the old one for up to 30 seconds.
+  # A new pod has a new address, which the others must resolve before the next pod stops. Cluster
+  # DNS caches the old address for up to 30 seconds.
   minReadySeconds: 30
   selector:
     matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
@@ -88,7 +88,7 @@ spec:
             - --name=$(POD)
             - --initial-advertise-peer-urls={{ $url }}:2380
             - --initial-cluster={{ join "," $cluster }}
-            # Clients may have seen later revisions. This makes them read everything again.
+            # Clients may have seen later revisions. This forces them to list everything again.
             - --bump-revision=1000000000
             - --mark-compacted
           env:
@@ -118,7 +118,7 @@ spec:
             - --peer-cert-file=/tls/tls.crt
             - --peer-key-file=/tls/tls.key
             - --peer-cert-allowed-cn={{ .Values.tls.commonName }}
-            # A certificate cannot have the addresses of pods, because they change.
+            # The certificate cannot list pod addresses, because they change.
             - --peer-skip-client-san-verification
             {{- end }}
             {{- range $flag, $value := .Values.flags }}

@@ -1,7 +1,7 @@
 {{- if and (ne .Values.service.type "ClusterIP") (not .Values.tls.secret) }}
 {{- fail "a service that is open to the outside needs tls.secret" }}
 {{- end }}
-# For clients. It leads to the members that are ready.
+# For clients. Routes to the members that are ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -37,7 +37,7 @@ import org.junit.jupiter.api.condition.EnabledIfEnvironmentVariable;
 /**
  * Tests the client jetcd. Each test may take as many seconds as the timeout says.
  *
- * <p>compat/run sets the variables of the environment and describes them.
+ * <p>compat/run sets and documents the environment variables.
  */
 @Timeout(60)
 class ClientTest {
@@ -87,9 +87,9 @@ class ClientTest {
     @Test
     void transactions() throws Exception {
         assertTrue(create("java-txn").isSucceeded());
-        var refused = create("java-txn");
-        assertFalse(refused.isSucceeded());
-        assertEquals(bytes("1"), refused.getGetResponses().get(0).getKvs().get(0).getValue());
+        var failed = create("java-txn");
+        assertFalse(failed.isSucceeded());
+        assertEquals(bytes("1"), failed.getGetResponses().get(0).getKvs().get(0).getValue());
     }
 
     private static TxnResponse create(String key) throws Exception {
@@ -174,7 +174,7 @@ class ClientTest {
             for (int member = 1; member <= 3; member++) {
                 control("kill", member);
                 var value = bytes("without member " + member);
-                // The client repeats this put while members refuse it or do not answer.
+                // The client retries this put while members reject it or do not respond.
                 KEYS.put(bytes("java-failover"), value, PutOption.builder().withAutoRetry().build()).get();
                 while (!values.take().getValue().equals(value)) {
                 }
