@@ -1,5 +1,5 @@
-# Publishes the programs, the packages, the image, the chart and the crates for a tag such as v0.2.0.
-# It needs the secret CARGO_REGISTRY_TOKEN.
+# Publishes the binaries, packages, image, chart and crates for a tag such as v0.2.0, once the tests
+# have passed. Needs the secret CARGO_REGISTRY_TOKEN.
 name: release
 
 on:
@@ -9,29 +9,38 @@ on:
 permissions:
   contents: read
 
+concurrency:
+  group: release-${{ github.ref }}
+
 env:
   IMAGE: ghcr.io/balsa-kv/balsa
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   build:
+    needs: test
     strategy:
       matrix:
         include:
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
+        with: {persist-credentials: false}
       - name: Compare the tag with the versions in the files
         run: |
           test "$GITHUB_REF_NAME" = "v$(deploy/package version)"
           deploy/test versions
-      # On Debian 12, so that the programs run with its C library and with all later ones.
-      - name: Build the programs and the packages
+      # Build on Debian 12, so that the binaries run with its glibc and all later ones.
+      - name: Build the binaries and the packages
         run: |
           mkdir -p target/dist
           docker run --rm --volume "$PWD:/balsa" --workdir /balsa rust:1-bookworm sh -ec \
-              'make dist; deploy/package deb target/dist; deploy/package tar target/dist'
+              'cargo fetch --locked; make dist; deploy/package deb target/dist; deploy/package tar target/dist'
       - name: Build the image, and write a key to three members
         run: |
           deploy/package image target/dist
@@ -46,6 +55,7 @@ jobs:
   publish:
     needs: build
     runs-on: ubuntu-24.04
+    timeout-minutes: 60
     permissions:
       contents: write
       packages: write
@@ -53,6 +63,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@v5
+        with: {persist-credentials: false}
       - uses: actions/download-artifact@v5
         with: {path: artifacts}
       - name: Publish one image for both architectures, and the chart
@@ -67,18 +78,20 @@ jobs:
           docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version"-{amd64,arm64}
           helm package deploy/chart
           helm push "balsa-$version.tgz" oci://ghcr.io/balsa-kv/charts
-      - name: Publish the programs and the packages
+      - name: Publish the binaries and the packages
         run: |
           mkdir files && mv artifacts/files-*/* files && cd files
           sha256sum balsa_* >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See CHANGELOG.md." ./*
 
-  # Last, because a crate cannot be taken back.
+  # Last, because publishing a crate cannot be undone.
   crates:
     needs: publish
     runs-on: ubuntu-24.04
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
+        with: {persist-credentials: false}
       - run: sudo scripts/deps
       - run: cargo publish --workspace --locked
         env:

@@ -1,0 +1,50 @@
+# One grouped pull request per ecosystem. Major updates of Rust crates come separately.
+version: 2
+updates:
+  - package-ecosystem: cargo
+    directories: [/, /fuzz]
+    schedule: {interval: weekly}
+    groups:
+      cargo:
+        patterns: ["*"]
+        update-types: [minor, patch]
+
+  - package-ecosystem: github-actions
+    directories: [/, /.github/actions/setup]
+    schedule: {interval: monthly}
+    groups:
+      actions: {patterns: ["*"]}
+
+  - package-ecosystem: docker-compose
+    directory: /deploy
+    schedule: {interval: monthly}
+    ignore:
+      # Set for each release.
+      - dependency-name: "*balsa-kv/balsa"
+    groups:
+      images: {patterns: ["*"]}
+
+  # The rest is only for tests: etcd itself, and its clients.
+  - package-ecosystem: gomod
+    directories: ["/compat/*", "/crates/**/*"]
+    schedule: {interval: monthly}
+    groups:
+      go: {patterns: ["*"]}
+
+  - package-ecosystem: npm
+    directory: /compat/javascript
+    schedule: {interval: monthly}
+    groups:
+      npm: {patterns: ["*"]}
+
+  - package-ecosystem: pip
+    directories: [/compat/patroni, /compat/python]
+    schedule: {interval: monthly}
+    groups:
+      pip: {patterns: ["*"]}
+
+  - package-ecosystem: maven
+    directory: /compat/java
+    schedule: {interval: monthly}
+    groups:
+      maven: {patterns: ["*"]}

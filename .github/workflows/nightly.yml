@@ -1,0 +1,77 @@
+# The tests that are too slow for pull requests.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly-${{ github.ref }}
+
+env:
+  CARGO_TERM_COLOR: always
+  RUST_BACKTRACE: "1"
+
+jobs:
+  test-long:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      # The upgrade tests build the previous format version from the git history.
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false, fetch-depth: 0}
+      - uses: ./.github/actions/setup
+        with: {packages: true, rocksdb: true, namespaces: true}
+      - run: make test-long
+
+  # Each run simulates new seeds. A failure prints the command that replays it.
+  sim:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: ./.github/actions/setup
+      - run: make sim FIRST_SEED=$((GITHUB_RUN_NUMBER * 2000)) SEEDS=2000 SHORT_SEEDS=1000
+
+  compat:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: ./.github/actions/setup
+        with: {packages: true, rocksdb: true, namespaces: true}
+      - run: sudo scripts/deps compat
+      - run: make compat
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: ./.github/actions/setup
+        with: {toolchain: nightly}
+      - run: cargo install --locked cargo-fuzz
+      - run: make fuzz FUZZ_SECONDS=300
+      - name: Save the failing inputs
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with: {name: fuzz-artifacts, path: fuzz/artifacts, if-no-files-found: ignore}
+
+  # New advisories appear without any change to the code.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          arguments: --locked --all-features
+          command: check advisories
