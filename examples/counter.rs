@@ -1,4 +1,4 @@
-//! A counter on three nodes. Each accepts writes and reads, and any two continue without the third.
+//! A counter on three nodes. Every node serves reads and writes, and any one of them can fail.
 //!
 //! `cargo run -p balsa-examples --bin counter`
 

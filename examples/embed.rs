@@ -1,4 +1,4 @@
-//! A node inside a program: start it, write, read, watch, list keys, stop.
+//! An embedded node: start it, write, read, watch, list keys, and stop it.
 //!
 //! `cargo run -p balsa-examples --bin embed`
 

@@ -1,5 +1,5 @@
-//! Three nodes in one process. A write on one node is read on another, then the leader is stopped
-//! and the other two continue.
+//! Three nodes in one process. A value written on one node is read on another. Then the leader is
+//! stopped, and the other two carry on.
 //!
 //! `cargo run -p balsa-examples --bin three_nodes`
 
@@ -43,7 +43,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Starts a member. All members get the same list of initial members.
+/// Starts a member. Every member gets the same list of initial members.
 async fn start(
     name: &str,
     address: SocketAddr,
@@ -58,7 +58,7 @@ async fn start(
     Ok(builder.start().await?)
 }
 
-/// Does a linearizable read. It includes all writes that were acknowledged before, on any node.
+/// Does a linearizable read, which sees every write that any node acknowledged earlier.
 async fn colour(client: &Client) -> Result<String, Box<dyn Error>> {
     let found = client.get("colour").await?.ok_or("an acknowledged write is not there")?;
     Ok(String::from_utf8_lossy(&found.value).into_owned())
@@ -71,7 +71,7 @@ async fn leader(client: &Client) -> Result<u64, Box<dyn Error>> {
     Ok(known.leader.ok_or("there is no leader")?.0)
 }
 
-/// Free loopback addresses. All are bound at the same time, so that they differ.
+/// Finds free loopback addresses. They are bound at the same time, so that the ports differ.
 fn free_addresses() -> std::io::Result<[SocketAddr; 3]> {
     let bind = || TcpListener::bind(("127.0.0.1", 0));
     let [first, second, third] = [bind()?, bind()?, bind()?];

@@ -1,4 +1,4 @@
-//! A state machine: named counters in memory, which are saved to a file from time to time.
+//! A state machine: named counters that live in memory and are periodically flushed to a file.
 //!
 //! ```text
 //!   apply ──▶ State in memory ──flush──▶ file, replaced as a whole
@@ -7,10 +7,10 @@
 //!              snapshot job ───────────────┘
 //! ```
 //!
-//! An apply changes only the memory. The log is durable, so after a crash the entries after the
-//! file's position are applied again. Position and counters are in one file, so they change
-//! together. The file never goes back to an older state, although the snapshot job runs while later
-//! entries are applied.
+//! Applying changes only memory. The log is durable, so after a crash the entries after the file's
+//! position are applied again. The position and the counters share one file, so they change
+//! atomically. The file never reverts to an older state, even though the snapshot job runs while
+//! later entries are applied.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,17 +37,17 @@ pub struct Counters {
     file: Arc<Mutex<ReplacedFile>>,
 }
 
-/// Reads the counters of this node. Clones read the same ones.
+/// Reads this node's counters. Clones share them.
 #[derive(Clone)]
 pub struct CountersReader(Arc<RwLock<State>>);
 
 impl Counters {
-    /// Opens the counters in a directory. New ones begin at `bootstrap`. The log store locks the
-    /// directory, so this does not.
+    /// Opens the counters in a directory. New counters start at `bootstrap`. This takes no lock,
+    /// because the log store already locks the directory.
     ///
     /// # Errors
     ///
-    /// If the file is damaged or the disk reports an error.
+    /// If the file is corrupt or an I/O operation fails.
     pub fn open(files: Arc<dyn Files>, bootstrap: SnapshotMeta) -> Result<Counters, StorageError> {
         let file = ReplacedFile::open(files, FILE)?;
         let state = read(&file)?.unwrap_or_else(|| State::new(bootstrap));
@@ -69,8 +69,8 @@ impl Counters {
 }
 
 impl CountersReader {
-    /// The value of a counter. It includes all acknowledged writes if
-    /// [`read_index`](balsa::replica::ReplicaHandle::read_index) was called before.
+    /// The value of a counter. For a linearizable read, call
+    /// [`read_index`](balsa::replica::ReplicaHandle::read_index) first.
     pub fn get(&self, name: &str) -> u64 {
         let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
         state.counters.get(name).copied().unwrap_or(0)
@@ -131,7 +131,7 @@ impl StateMachine for Counters {
         let mut state =
             State::decode(bytes.freeze()).map_err(|error| invalid_snapshot(&error.to_string()))?;
         state.install_unfinished = true;
-        // It must be durable before readers see it.
+        // The new state must be durable before readers see it.
         lock(&self.file).replace(state.encode())?;
         self.change_state(|current| *current = state);
         Ok(())
@@ -173,8 +173,8 @@ fn read(file: &ReplacedFile) -> Result<Option<State>, StorageError> {
     file.read()?.map(decode).transpose().map_err(|error| file.corrupt(&error.to_string()))
 }
 
-/// Whether this is a command of a later version of the program. A node must not skip it, or its
-/// state would differ from that of the other nodes.
+/// Whether this is a command from a newer version of the service. A node must not skip it, or its
+/// state would diverge from the other nodes'.
 fn is_unknown_command(entry: &Entry) -> bool {
     entry.kind == EntryKind::COMMAND && entry.format != FORMAT
 }
@@ -188,12 +188,12 @@ fn lock(file: &Mutex<ReplacedFile>) -> MutexGuard<'_, ReplacedFile> {
     file.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The version of the encoding, which is part of each entry.
+/// The version of the command encoding, which is stored in each entry.
 pub const FORMAT: u8 = 1;
 
-/// The command that adds an amount to a counter. A new counter is 0.
+/// Encodes the command that adds `amount` to a counter. Counters start at 0.
 ///
-/// It is encoded as the amount (u64, little-endian) and the name (UTF-8).
+/// The encoding is the amount (u64, little-endian) followed by the name (UTF-8).
 pub fn add(name: &str, amount: u64) -> Bytes {
     let mut out = Vec::new();
     out.put_u64_le(amount);
@@ -204,7 +204,7 @@ pub fn add(name: &str, amount: u64) -> Bytes {
 /// The result of a command: the new value of the counter.
 pub type Reply = Result<u64, CounterError>;
 
-/// Why a command changed nothing. All nodes return the same error.
+/// Why a command was rejected. Every node returns the same error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CounterError {
     /// The sum would not fit into 64 bits.
@@ -231,7 +231,7 @@ impl Command {
 
 const MAGIC: &[u8] = b"COUNTERS";
 
-/// The replicated state. Equal states have equal encodings, since the names are sorted.
+/// The replicated state. The names are sorted, so equal states have identical encodings.
 ///
 /// ```text
 ///   magic     8 bytes  "COUNTERS"
@@ -251,7 +251,7 @@ impl State {
         State { applied: bootstrap, install_unfinished: false, counters: BTreeMap::new() }
     }
 
-    /// Executes a command. Invalid commands get an error, which is the same on all nodes.
+    /// Executes a command. An invalid command produces the same error on every node.
     pub fn execute(&mut self, payload: Bytes) -> Reply {
         let Command { amount, name } = Command::decode(payload)?;
         self.add(name, amount)

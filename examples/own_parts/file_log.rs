@@ -1,10 +1,9 @@
-//! A log store: the log and the hard state (term and vote) are in one file, and each write replaces the
-//! file.
+//! A log store that keeps the log and the hard state (term and vote) in one file, and replaces the
+//! file on every write.
 //!
-//! The cost of a write grows with the length of the log, so this is for services with few commands,
-//! and for learning what a log store must do: writes are durable on return, a group is written
-//! completely or not at all, nothing is written after an error, and readers see only durable
-//! entries.
+//! The cost of a write grows with the length of the log, so this store suits only services with few
+//! commands. It shows what a log store must guarantee: writes are durable on return, a group is
+//! written atomically, nothing is written after an error, and readers see only durable entries.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,16 +27,16 @@ pub struct FileLog {
     recovered: RecoveredLog,
     /// The durable log, shared with the readers.
     durable: Durable,
-    /// Prevents that other processes open the log.
+    /// Prevents other processes from opening the log.
     _lock: Box<dyn Lock>,
 }
 
 impl FileLog {
-    /// Opens the log in a directory. A new one is empty and begins after `bootstrap`.
+    /// Opens the log in a directory. A new log is empty and starts after `bootstrap`.
     ///
     /// # Errors
     ///
-    /// If another process has it open, the file is damaged, or the disk reports an error.
+    /// If another process has the log open, the file is corrupt, or an I/O operation fails.
     pub fn open(files: Arc<dyn Files>, bootstrap: SnapshotMeta) -> Result<FileLog, StorageError> {
         let locked = files.lock(LOCK);
         let lock = locked.map_err(|error| StorageError::io("lock", files.describe(LOCK), error))?;
@@ -87,7 +86,7 @@ impl LogStore for FileLog {
     }
 }
 
-/// The log as the disk has it. Clones share it.
+/// The log as it is on disk. Clones share it.
 #[derive(Clone)]
 struct Durable(Arc<Mutex<Arc<Log>>>);
 
@@ -122,8 +121,8 @@ struct Log {
     pub hard_state: HardState,
     /// What the protocol needs to know about the log: its terms and memberships.
     pub summary: LogSummary,
-    /// The position and membership before the first entry. The summary has it too, but does not
-    /// return it.
+    /// The position and membership before the first entry. The summary has them too, but does not
+    /// expose them.
     base: SnapshotMeta,
     /// The entries from `base.position.index + 1` on, without gaps.
     entries: Vec<Entry>,
@@ -147,7 +146,7 @@ impl Log {
         Log { hard_state: HardState::default(), summary, base, entries: Vec::new() }
     }
 
-    /// Executes one write. After an error the log must not be used.
+    /// Applies one write. The log must not be used after an error.
     pub fn perform(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
@@ -168,8 +167,8 @@ impl Log {
         Ok(())
     }
 
-    /// The entries from `first` to `last`, limited to `max_bytes` but at least one. Empty if the
-    /// log does not have `first`.
+    /// The entries in `first..=last`, limited to `max_bytes` but at least one. Empty if the log
+    /// does not contain `first`.
     pub fn read(&self, first: Index, last: Index, max_bytes: u64) -> Vec<Entry> {
         if first < self.summary.first_index() {
             return Vec::new();

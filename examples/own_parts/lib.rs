@@ -1,4 +1,4 @@
-//! A replicated service with its own state machine and its own log store.
+//! A replicated service with a custom state machine and a custom log store.
 //!
 //! | module | is | instead of |
 //! |---|---|---|
@@ -6,9 +6,9 @@
 //! | [`file_log`] | a log store: the whole log in one file | segments, or RocksDB |
 //! | [`replaced_file`] | the file in which both store their data | |
 //!
-//! The program `main.rs` runs them in a [`Replica`](balsa::replica::Replica). The tests run the
-//! conformance suites of `raft_storage` on them, which simulate a power failure at every operation
-//! of the disk. To write your own parts, work in the same order: write the part, pass the suite,
+//! The binary in `main.rs` runs them in a [`Replica`](balsa::replica::Replica). The tests run the
+//! conformance suites of `raft_storage` on them, which simulate a power failure at every disk
+//! operation. Write your own components in the same order: implement the trait, pass the suite, and
 //! then run it.
 
 pub mod counters;

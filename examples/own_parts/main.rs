@@ -1,5 +1,5 @@
-//! A service with its own state machine and its own log store. It counts, stops, starts again and
-//! continues to count.
+//! A service with a custom state machine and a custom log store. It counts, restarts, and carries
+//! on counting.
 //!
 //! `cargo run -p balsa-examples --bin own_parts`
 

@@ -1,4 +1,4 @@
-//! A file that is always replaced as a whole.
+//! A file that is always replaced atomically, as a whole.
 //!
 //! ```text
 //!   create NAME.new, write, sync     NAME is as it was
@@ -6,8 +6,7 @@
 //!   sync the directory                  the new ones, from now on
 //! ```
 //!
-//! The last four bytes are a CRC-32C of the others, little-endian, which detects damage on the
-//! disk.
+//! The last four bytes are a little-endian CRC-32C of the rest, to detect corruption on disk.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -17,11 +16,11 @@ use raft_core::{BrokenLog, Index, Membership, Position, SnapshotMeta, Term};
 use raft_storage::StorageError;
 use raft_storage::files::Files;
 
-/// A file with a name in a directory. The bytes that [`ReplacedFile::read`] returns are durable.
+/// A named file in a directory. The bytes that [`ReplacedFile::read`] returns are durable.
 pub struct ReplacedFile {
     files: Arc<dyn Files>,
     name: &'static str,
-    /// Whether a write has failed. Then the contents of the disk are unknown.
+    /// Whether a write has failed, which leaves the contents of the disk unknown.
     has_failed: bool,
 }
 
@@ -30,7 +29,7 @@ impl ReplacedFile {
     ///
     /// # Errors
     ///
-    /// If the disk reports an error.
+    /// If an I/O operation fails.
     pub fn open(files: Arc<dyn Files>, name: &'static str) -> Result<ReplacedFile, StorageError> {
         let file = ReplacedFile { files, name, has_failed: false };
         match file.files.remove(&file.new_name()) {
@@ -45,11 +44,11 @@ impl ReplacedFile {
         Ok(file)
     }
 
-    /// Reads the bytes; `None` before the first replacement.
+    /// Reads the contents. Returns `None` before the first replacement.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if the checksum is wrong; otherwise if the disk reports an error.
+    /// [`StorageError::Corrupt`] on a checksum mismatch, or [`StorageError::Io`].
     pub fn read(&self) -> Result<Option<Bytes>, StorageError> {
         let failed = |error| self.failed("read", error);
         let file = match self.files.open(self.name) {
@@ -68,16 +67,16 @@ impl ReplacedFile {
         }
     }
 
-    /// Replaces the bytes. The new ones are durable on return. After a crash before that, the file
-    /// has either the old or the new bytes.
+    /// Durably replaces the contents. A crash during the call leaves either the old or the new
+    /// contents.
     ///
     /// # Errors
     ///
-    /// If the disk reports an error. Then all later writes fail too.
+    /// If an I/O operation fails, after which all later writes fail too.
     pub fn replace(&mut self, mut bytes: Vec<u8>) -> Result<(), StorageError> {
         self.check()?;
         bytes.put_u32_le(crc32c::crc32c(&bytes));
-        // An error in one of the next steps leaves this set.
+        // This stays set if any of the following steps fails.
         self.has_failed = true;
         let new_name = self.new_name();
         let file = self.files.create(&new_name).map_err(|error| self.failed("create", error))?;
@@ -96,7 +95,7 @@ impl ReplacedFile {
         self.has_failed = true;
     }
 
-    /// Whether the file can still be replaced.
+    /// Checks that the file can still be replaced.
     ///
     /// # Errors
     ///
@@ -109,7 +108,7 @@ impl ReplacedFile {
         }
     }
 
-    /// The error for damaged or invalid contents. `what` says what is wrong.
+    /// Builds the error for corrupt or invalid contents.
     pub fn corrupt(&self, what: &str) -> StorageError {
         StorageError::Corrupt {
             file: self.describe(),
@@ -120,7 +119,7 @@ impl ReplacedFile {
         }
     }
 
-    /// The name of the file, for messages.
+    /// The file's path, for error messages.
     pub fn describe(&self) -> String {
         self.files.describe(self.name)
     }
@@ -137,13 +136,13 @@ impl ReplacedFile {
 /// Why bytes cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// They end too early.
+    /// The input is truncated.
     #[error("it is cut off")]
     CutOff,
-    /// They are invalid.
+    /// The input is invalid.
     #[error("{0}")]
     Invalid(&'static str),
-    /// The entries in them do not form a log.
+    /// The entries do not form a valid log.
     #[error(transparent)]
     BrokenLog(#[from] BrokenLog),
 }
@@ -154,20 +153,20 @@ impl From<TryGetError> for DecodeError {
     }
 }
 
-/// Appends bytes with their length.
+/// Appends length-prefixed bytes.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_u32_le(u32::try_from(bytes.len()).expect("nothing here has 4 GiB"));
     out.put_slice(bytes);
 }
 
-/// Reads bytes with their length.
+/// Reads length-prefixed bytes.
 pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
     let length = bytes.try_get_u32_le()? as usize;
     if bytes.len() < length { Err(DecodeError::CutOff) } else { Ok(bytes.split_to(length)) }
 }
 
-/// Appends a position with its membership: term u64, index u64, membership format u8, length u32,
-/// membership. All numbers are little-endian.
+/// Appends a position and its membership: term u64, index u64, membership format u8, length u32,
+/// membership. All integers are little-endian.
 pub fn put_meta(out: &mut Vec<u8>, meta: &SnapshotMeta) {
     out.put_u64_le(meta.position.term.0);
     out.put_u64_le(meta.position.index.0);

@@ -1,5 +1,5 @@
-//! Runs the conformance suites on the custom parts, and checks that the suites detect a missing
-//! sync.
+//! Runs the conformance suites on the custom components, and checks that the suites detect a
+//! missing fsync.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 struct Disk {
     files: SimFiles,
     outage: Outage,
-    /// Whether syncs of directories do nothing.
+    /// Whether directory syncs are no-ops.
     skips_dir_syncs: bool,
 }
 
@@ -171,7 +171,7 @@ fn the_counters_conform_when_the_process_is_killed() {
     state_machine(&mut |seed| Disk::new(seed, Outage::Kill));
 }
 
-// The panic of a failed suite names the seed of the failed run.
+// A failed suite panics with the seed of the failed run.
 #[test]
 #[should_panic(expected = "seed")]
 fn the_suite_detects_a_log_that_never_syncs_its_directory() {

@@ -1,6 +1,6 @@
-//! The lock and the identity that the directory of each store has.
+//! The lock file and the identity file in each store's directory.
 //!
-//! The file `identity`, 40 bytes, all numbers little-endian:
+//! The `identity` file is 40 bytes long. All integers are little-endian:
 //!
 //! ```text
 //!    0  magic     8 bytes  "BALSADIR"
@@ -11,8 +11,9 @@
 //!   36  checksum  u32      CRC-32C of all bytes before it; later formats must end with it too
 //! ```
 //!
-//! The file is written last when a directory is created: under a temporary name, synced, and renamed,
-//! after everything else is durable. So a directory with an identity is complete.
+//! The identity is the last file written when a directory is created. Once everything else is
+//! durable, it is written under a temporary name, synced and renamed. A directory that has an
+//! identity is therefore complete.
 
 use std::io::ErrorKind;
 
@@ -31,8 +32,8 @@ const LENGTH: usize = 40;
 /// The identity of a store's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryId {
-    /// A random id, chosen when the directory was created. If a node restarts with another id, its
-    /// disk was replaced, and its vote and log are lost.
+    /// A random id, chosen when the directory was created. A node that restarts with a different id
+    /// has had its disk replaced and has lost its vote and its log.
     pub storage_id: u64,
     /// The node that the directory belongs to.
     pub node: NodeId,
@@ -44,12 +45,13 @@ impl DirectoryId {
     /// The version of the directory format. Other versions are rejected.
     pub const FORMAT: u32 = 2;
 
-    /// Reads the identity of a directory, without taking its lock. `None` if the directory is new.
+    /// Reads a directory's identity without taking its lock. Returns `None` if the directory is
+    /// new.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] for another format, [`StorageError::Corrupt`]
-    /// if the identity is damaged.
+    /// [`StorageError::Rejected`] if the format is unsupported, [`StorageError::Corrupt`] if the
+    /// identity is corrupt.
     pub fn read(files: &dyn Files) -> Result<Option<DirectoryId>, StorageError> {
         let name = files.describe(IDENTITY);
         let file = match files.open(IDENTITY) {
@@ -88,14 +90,14 @@ impl DirectoryId {
         Err(StorageError::Rejected { directory: files.describe(""), why })
     }
 
-    /// Writes the identity, which completes the creation of the directory. It is durable on return.
+    /// Durably writes the identity, which completes the creation of the directory.
     pub(crate) fn write(&self, files: &dyn Files) -> Result<(), StorageError> {
         replace_file(files, IDENTITY, IDENTITY_TEMPORARY, &encode(self))
     }
 }
 
-/// Writes a file under a temporary name, and renames it. After a crash the file has either the old
-/// or the new content. It is durable on return.
+/// Atomically and durably replaces a file, by writing a temporary file and renaming it. A crash
+/// leaves either the old or the new contents.
 pub(crate) fn replace_file(
     files: &dyn Files,
     name: &str,
@@ -114,7 +116,7 @@ pub(crate) fn replace_file(
     files.sync_dir("").map_err(failed)
 }
 
-/// Takes the lock of the directory.
+/// Locks the directory.
 pub(crate) fn lock(files: &dyn Files) -> Result<Box<dyn Lock>, StorageError> {
     files.lock(LOCK).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => StorageError::Rejected {

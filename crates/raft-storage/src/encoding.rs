@@ -1,5 +1,5 @@
-//! Encodings that several file formats share: of a [`SnapshotMeta`] (`meta`) and of an optional
-//! [`RequestId`] (`request`). All numbers are little-endian.
+//! Encodings shared by several file formats: `meta` for a [`SnapshotMeta`], and `request` for an
+//! optional [`RequestId`]. All integers are little-endian.
 //!
 //! ```text
 //!   meta      term u64, index u64, membership format u8, length u32, membership
@@ -40,7 +40,7 @@ pub(crate) fn put_request(out: &mut Vec<u8>, request: Option<RequestId>) {
     }
 }
 
-/// Reads numbers and bytes from the front of a slice. The errors say what is wrong.
+/// A cursor that decodes integers and bytes from a slice. Errors describe the malformed input.
 pub(crate) struct Reader<'a> {
     pub(crate) rest: &'a [u8],
 }
@@ -64,15 +64,14 @@ impl<'a> Reader<'a> {
         Ok(self.take(8)?.get_u64_le())
     }
 
-    /// Reads a term. One above [`Term::LAST`] is an error, so that a term can always be
-    /// incremented.
+    /// Reads a term. Rejects terms above [`Term::LAST`], so that incrementing cannot overflow.
     pub(crate) fn term(&mut self) -> Result<Term, &'static str> {
         let term = Term(self.u64()?);
         if term > Term::LAST { Err("it holds a term above the last valid one") } else { Ok(term) }
     }
 
-    /// Reads a position. An index above [`Index::LAST`] is an error, so that it can always be
-    /// incremented.
+    /// Reads a position. Rejects indexes above [`Index::LAST`], so that incrementing cannot
+    /// overflow.
     pub(crate) fn position(&mut self) -> Result<Position, &'static str> {
         let (term, index) = (self.term()?, Index(self.u64()?));
         if index > Index::LAST {

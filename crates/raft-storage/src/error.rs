@@ -1,14 +1,14 @@
-//! The errors of the stores, sorted by what the caller must do.
+//! Storage errors, grouped by what the caller must do.
 
 use std::io;
 
 use raft_core::{BrokenLog, Index};
 
-/// An error of a store.
+/// An error returned by a store.
 ///
-/// After a failed *write* the contents of the disk are unknown. So a write is never retried, and
-/// the node stops. A failed read, or a failed attempt to open a directory, changes nothing on the
-/// disk.
+/// After a failed *write*, the contents of the disk are unknown, so the write is never retried and
+/// the node stops. A failed read, or a failed attempt to open a directory, leaves the disk
+/// unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The operating system reported an error. Stop the node and check the disk.
@@ -18,25 +18,25 @@ pub enum StorageError {
         operation: &'static str,
         /// The file or directory.
         file: String,
-        /// The error of the operating system.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The content of a file is not what was written. Refuse to start: the missing data may have
-    /// been acknowledged.
+    /// A file does not contain what was written to it. The node must not start, because the missing
+    /// data may have been acknowledged.
     #[error("{file} is corrupt at byte {offset}{}: {what}; {advice}", fmt_index(.index))]
     Corrupt {
         /// The file.
         file: String,
-        /// The offset of the damage, in bytes.
+        /// The byte offset of the corruption.
         offset: u64,
-        /// The log index that is affected, if it is known.
+        /// The affected log index, if known.
         index: Option<Index>,
         /// What is wrong.
         what: String,
         /// What the operator can do.
         advice: &'static str,
     },
-    /// The entries do not form a log. Refuse to start.
+    /// The entries do not form a valid log. The node must not start.
     #[error("{file}: {broken}")]
     BrokenLog {
         /// The file.
@@ -44,8 +44,8 @@ pub enum StorageError {
         /// What is wrong.
         broken: BrokenLog,
     },
-    /// The directory cannot be used by this process: it belongs to another node or cluster, has
-    /// another format, or is in use. Nothing was changed.
+    /// This process cannot use the directory: it belongs to another node or cluster, has an
+    /// unsupported format, or is in use. Nothing was changed.
     #[error("{directory}: {why}")]
     Rejected {
         /// The directory.
@@ -53,7 +53,7 @@ pub enum StorageError {
         /// The reason, and what to do.
         why: String,
     },
-    /// The requested item does not exist, or no longer does: a purged entry, an unknown snapshot.
+    /// The requested item was not found, such as a purged entry or an unknown snapshot.
     #[error("{what} is not there")]
     Missing {
         /// What was requested.
@@ -62,11 +62,11 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// What an operator can do about corrupt files of one member.
+    /// The advice to an operator whose member has corrupt files.
     pub const REPLACE_MEMBER: &'static str =
         "remove this member from the cluster and add it anew with an empty directory";
 
-    /// An error of the operating system, with the operation and the file.
+    /// Wraps an I/O error with the operation and the file.
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
         StorageError::Io { operation, file: file.into(), source }
     }

@@ -1,7 +1,7 @@
-//! A small pseudo-random number generator: SplitMix64 (Steele and others, "Fast splittable
-//! pseudorandom number generators", 2014). Equal seeds give equal numbers on every machine.
+//! A small pseudo-random number generator: SplitMix64 (Steele et al., "Fast splittable pseudorandom
+//! number generators", 2014). A seed produces the same sequence on every platform.
 
-/// The generator. A clone continues with the same numbers.
+/// The generator. A clone continues the same sequence.
 #[derive(Clone, Debug)]
 pub(crate) struct Random {
     state: u64,

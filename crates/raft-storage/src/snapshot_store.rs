@@ -1,8 +1,8 @@
-//! The store of snapshots: those of the node's own state, and those received from a leader.
+//! The storage traits for snapshots, both taken locally and received from a leader.
 //!
-//! A snapshot is a list of named files, written by the state machine, with a [`SnapshotMeta`]. It
-//! is sent to another node as a stream of [`Chunk`]s with checksums. A snapshot is valid only when
-//! it is complete, verified and synced. The next start removes what a crash left incomplete.
+//! A snapshot is a list of named files, written by the state machine, plus a [`SnapshotMeta`]. It
+//! is sent to another node as a stream of checksummed [`Chunk`]s. A snapshot is valid only once it
+//! is complete, verified and synced. Snapshots left incomplete by a crash are removed at startup.
 
 use std::path::PathBuf;
 
@@ -11,17 +11,17 @@ use raft_core::{NodeId, SnapshotMeta, TransferId};
 
 use crate::error::StorageError;
 
-/// Stores snapshots. Of the node's own state it keeps only the newest complete snapshot, and the
-/// one that is being written.
+/// Stores snapshots. Of the local snapshots, only the newest complete one and the one being written
+/// are kept.
 pub trait SnapshotStore: Send + Sync {
     /// The metadata of the newest complete snapshot.
     fn newest(&self) -> Option<SnapshotMeta>;
 
-    /// Begins a snapshot of the node's own state.
+    /// Starts writing a local snapshot.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may try again later.
+    /// If an I/O operation fails. The caller may retry.
     fn create(&self) -> Result<Box<dyn SnapshotSink>, StorageError>;
 
     /// Opens the newest complete snapshot for reading. It stays readable until the source is
@@ -32,19 +32,19 @@ pub trait SnapshotStore: Send + Sync {
     /// [`StorageError::Missing`] if there is none.
     fn open_newest(&self) -> Result<Box<dyn SnapshotSource>, StorageError>;
 
-    /// Checks that the disk has space to receive a snapshot of this many bytes, in addition to the
-    /// reserve that must stay free.
+    /// Checks that the disk has room to receive a snapshot of `bytes`, on top of the reserve that
+    /// must stay free.
     ///
     /// # Errors
     ///
-    /// If there is not enough space. The error says what to do.
+    /// If there is not enough space. The message tells the operator what to do.
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
         let _ = bytes;
         Ok(())
     }
 
-    /// Begins to receive a snapshot. An earlier one from the same sender is removed, unless
-    /// [`SnapshotStore::promote`] has made it the newest of this node.
+    /// Starts receiving a snapshot. Removes any earlier snapshot from the same sender, unless it
+    /// was [promoted](SnapshotStore::promote).
     ///
     /// # Errors
     ///
@@ -56,7 +56,7 @@ pub trait SnapshotStore: Send + Sync {
         meta: SnapshotMeta,
     ) -> Result<Box<dyn ChunkSink>, StorageError>;
 
-    /// Opens a snapshot that was received completely.
+    /// Opens a fully received snapshot.
     ///
     /// # Errors
     ///
@@ -67,19 +67,19 @@ pub trait SnapshotStore: Send + Sync {
         id: TransferId,
     ) -> Result<Box<dyn SnapshotSource>, StorageError>;
 
-    /// Makes a received snapshot the newest one of this node. This is durable on return. Open
-    /// sources of the snapshot stay readable.
+    /// Durably makes a received snapshot this node's newest snapshot. Open sources of the snapshot
+    /// stay readable.
     ///
-    /// It is done before the log is reset to begin after the snapshot. So there is always a
-    /// snapshot up to where the log begins. It is quick: the files of the previous snapshot are
-    /// removed by the next call of another method.
+    /// Called before the log is reset to start after the snapshot, so that a snapshot always covers
+    /// everything before the log. This call is fast: removing the previous snapshot's files is
+    /// deferred to the next call of another method.
     ///
     /// # Errors
     ///
     /// If there is no such snapshot or an I/O operation fails.
     fn promote(&self, from: NodeId, id: TransferId) -> Result<(), StorageError>;
 
-    /// Removes a received snapshot, if it exists, and the files that no reader needs any more.
+    /// Removes a received snapshot, if it exists, and any files that no longer have readers.
     ///
     /// # Errors
     ///
@@ -87,14 +87,13 @@ pub trait SnapshotStore: Send + Sync {
     fn discard(&self, from: NodeId, id: TransferId) -> Result<(), StorageError>;
 }
 
-/// Writes a new snapshot. If it is dropped before [`SnapshotSink::finish`], the snapshot is
-/// removed.
+/// Writes a new snapshot. Dropping the sink before [`SnapshotSink::finish`] removes the snapshot.
 pub trait SnapshotSink: Send {
-    /// Begins a file. Names are unique, not empty, and contain no path separator.
+    /// Starts a new file. Names must be unique and non-empty, and contain no path separator.
     ///
     /// # Errors
     ///
-    /// If the name is not allowed or an I/O operation fails.
+    /// If the name is invalid or an I/O operation fails.
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError>;
 
     /// Appends to the current file.
@@ -104,16 +103,17 @@ pub trait SnapshotSink: Send {
     /// If an I/O operation fails.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
 
-    /// An empty directory on the same file system. Files that the state machine puts there (hard links
-    /// of a checkpoint) belong to the snapshot. `None` if snapshots are not stored in real directories.
+    /// An empty directory on the same file system. Files that the state machine puts there, such as
+    /// a checkpoint's hard links, become part of the snapshot. Returns `None` if snapshots are not
+    /// stored in real directories.
     fn directory(&self) -> Option<PathBuf>;
 
-    /// Completes the snapshot: computes checksums, syncs the files and the directory, and makes it the
-    /// newest one. Older ones are removed.
+    /// Computes checksums, syncs the files and the directory, and makes this the newest snapshot.
+    /// Older snapshots are removed.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The snapshot is not valid then.
+    /// If an I/O operation fails, in which case the snapshot is not valid.
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError>;
 }
 
@@ -122,25 +122,25 @@ pub trait SnapshotSource: Send {
     /// The position and the membership that the snapshot covers.
     fn meta(&self) -> &SnapshotMeta;
 
-    /// The size of all files, in bytes.
+    /// The total size of the files, in bytes.
     fn size_bytes(&self) -> u64;
 
-    /// The next chunk of the stream, of at most `max_bytes` (at least 1). `None` after the last
-    /// one.
+    /// Returns the next chunk, of at most `max_bytes` (a limit of 0 counts as 1), or `None` at the
+    /// end of the stream.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails or a file does not match its checksum.
     fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Chunk>, StorageError>;
 
-    /// The directory that contains the files, for a state machine that links them instead of copying.
-    /// `None` if there is none. The path changes when the snapshot is promoted.
+    /// The directory that contains the files, if any, so that a state machine can hard-link them
+    /// instead of copying. The path changes when the snapshot is promoted.
     fn directory(&self) -> Option<PathBuf>;
 }
 
-/// Receives the chunks of a snapshot. It detects a chunk that is damaged, repeated or missing
-/// within a file. It cannot detect that a whole file is missing: the transport does that, since it
-/// numbers the chunks.
+/// Receives the chunks of a snapshot, and detects corrupt, duplicate and missing chunks within a
+/// file. It cannot detect that a whole file is missing. The transport does, because it numbers the
+/// chunks.
 pub trait ChunkSink: Send {
     /// Writes the next chunk.
     ///
@@ -150,17 +150,17 @@ pub trait ChunkSink: Send {
     /// previous one; otherwise if an I/O operation fails.
     fn write(&mut self, chunk: &Chunk) -> Result<(), StorageError>;
 
-    /// Completes the transfer: checks that all files are complete, and syncs. Then the snapshot can
-    /// be opened and promoted.
+    /// Completes the transfer: checks that all files are complete, and syncs them. The snapshot can
+    /// then be opened and promoted.
     ///
     /// # Errors
     ///
-    /// If something is missing or an I/O operation fails. The snapshot is removed then.
+    /// If data is missing or an I/O operation fails, in which case the snapshot is removed.
     fn finish(self: Box<Self>) -> Result<(), StorageError>;
 }
 
-/// A part of the stream of a snapshot. The files follow one another, and the chunks of a file are
-/// in order. An empty file has one empty chunk.
+/// One chunk of a snapshot stream. Files are sent one after another, each in order. An empty file
+/// has one empty chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     /// The name of the file.
@@ -178,7 +178,7 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// A chunk with its checksum.
+    /// Creates a chunk and computes its checksum.
     pub fn new(
         file: &str,
         offset: u64,
@@ -192,7 +192,7 @@ impl Chunk {
         chunk
     }
 
-    /// Computes the checksum that the chunk should have.
+    /// Computes the expected checksum of the chunk.
     pub fn compute_checksum(&self) -> u32 {
         let sum = crc32c::crc32c(self.file.as_bytes());
         let sum = crc32c::crc32c_append(sum, &self.offset.to_le_bytes());

@@ -1,4 +1,4 @@
-//! The replicated state machine, which applies the entries of the log.
+//! The trait for the replicated state machine, which applies log entries.
 
 use raft_core::{Entry, EntryKind, Index, Membership, SnapshotMeta};
 
@@ -7,11 +7,12 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 
 /// A replicated state machine.
 ///
-/// Its state depends only on the applied entries and their order: not on a clock, on random numbers
-/// or on the order of a hash map.
+/// It must be deterministic: the state depends only on the applied entries and their order, never
+/// on a clock, random numbers or the iteration order of a hash map.
 ///
-/// An apply need not be durable, since the log is. But after a crash the machine must find the
-/// exact state after some applied entry: the data and [`StateMachine::applied`] change together.
+/// Applying need not be durable, because the log is. But after a crash, the machine must recover
+/// the exact state after some applied entry: the data and [`StateMachine::applied`] change
+/// atomically.
 pub trait StateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;
@@ -19,28 +20,28 @@ pub trait StateMachine: Send + 'static {
     /// The position of the last applied entry, and the membership at that position.
     fn applied(&self) -> SnapshotMeta;
 
-    /// The last applied index that a crash now would leave, read from the disk and not from memory.
+    /// The last applied index that would survive a crash now. Read from disk, not from memory.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
     fn durable(&self) -> Result<Index, StorageError>;
 
-    /// Applies consecutive entries of all kinds. Pushes one item per entry: `Some` for a command,
-    /// `None` for another entry. No-ops and memberships change [`StateMachine::applied`] too, see
-    /// [`advance`].
+    /// Applies consecutive entries of any kind. Pushes one item per entry onto `replies`: `Some`
+    /// for a command, and `None` otherwise. No-ops and membership changes also update
+    /// [`StateMachine::applied`]; see [`advance`].
     ///
-    /// `is_awaited` tells whether a client of this node waits for the reply to an entry. Other
-    /// replies are not used, so the machine may skip what is expensive to compute for them. The
-    /// state must not depend on it.
+    /// `is_awaited` returns whether a client of this node is waiting for an entry's reply. Other
+    /// replies are discarded, so the machine may skip expensive work for them. The state must not
+    /// depend on `is_awaited`.
     ///
-    /// An invalid command is not an error of this method. It gives an error *reply*, the same on
+    /// An invalid command does not make this method fail. It produces an error *reply*, the same on
     /// every node.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails, or the format of an entry is unknown. The error is final: the
-    /// node stops.
+    /// If an I/O operation fails or an entry has an unknown format. The error is fatal: the node
+    /// stops.
     fn apply(
         &mut self,
         entries: &[Entry],
@@ -55,9 +56,9 @@ pub trait StateMachine: Send + 'static {
     /// If an I/O operation fails. The error is final.
     fn flush(&mut self) -> Result<(), StorageError>;
 
-    /// Does a small part of the background work, in a moment without entries. It must take a short
-    /// time only. Returns whether there is more to do. It must not change the visible state. By
-    /// default there is no such work.
+    /// Does a small amount of background work while there are no entries to apply, and returns
+    /// whether more remains. It must return quickly and must not change the visible state. The
+    /// default does nothing.
     ///
     /// # Errors
     ///
@@ -66,29 +67,29 @@ pub trait StateMachine: Send + 'static {
         Ok(false)
     }
 
-    /// Prepares a snapshot of the current state. It must be quick, since it is called between two
-    /// applies. The returned job runs on another thread, while later entries are applied.
+    /// Prepares a snapshot of the current state. This must be fast, because it blocks apply. The
+    /// returned job runs on another thread while later entries are applied.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller tries again later.
+    /// If an I/O operation fails. The caller retries later.
     fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError>;
 
-    /// Replaces the whole state by a snapshot, atomically and durably: after a crash either the old
-    /// or the new state is found. The state is marked as being installed until
-    /// [`StateMachine::finish_install`], which the node calls when its log fits the new state. A
-    /// node that finds the mark at a start resets its log.
+    /// Atomically and durably replaces the whole state with a snapshot: a crash leaves either the
+    /// old or the new state. The state stays marked as installing until
+    /// [`StateMachine::finish_install`], which the node calls once its log matches the new state. A
+    /// node that finds the mark at startup resets its log.
     ///
     /// # Errors
     ///
-    /// If the snapshot was not made by this kind of machine or an I/O operation fails. The error is
-    /// final.
+    /// If the snapshot was not written by this kind of state machine or an I/O operation fails. The
+    /// error is fatal.
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
-    /// Whether the state is marked as being installed.
+    /// Whether the state is marked as installing.
     fn install_unfinished(&self) -> bool;
 
-    /// Removes the mark of an installation, durably.
+    /// Durably clears the installing mark.
     ///
     /// # Errors
     ///
@@ -98,21 +99,21 @@ pub trait StateMachine: Send + 'static {
 
 /// Writes a prepared snapshot.
 pub trait SnapshotJob: Send {
-    /// Writes all files into the sink. Returns what they cover, read from the written files and not
-    /// from memory. On return, the machine's own state at that index is durable too.
+    /// Writes all files to the sink and returns what they cover, read back from the written files
+    /// rather than from memory. On return, the machine's own state at that index is durable too.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The snapshot is dropped, and the caller tries again later.
+    /// If an I/O operation fails. The snapshot is discarded, and the caller retries later.
     fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError>;
 }
 
-/// Updates `applied` for an entry: its position, and the membership if the entry is one.
+/// Advances `applied` to the entry's position, and updates the membership if the entry changes it.
 ///
 /// # Panics
 ///
-/// If the entry is not the next one, or is a membership that cannot be decoded. The core accepts no
-/// such entries.
+/// If the entry is not the next one, or holds a membership that cannot be decoded. The Raft core
+/// never accepts such entries.
 pub fn advance(applied: &mut SnapshotMeta, entry: &Entry) {
     assert_eq!(entry.index, applied.position.index.next(), "entries are applied in order");
     applied.position = entry.position();

@@ -1,4 +1,4 @@
-//! A store of ordered keys, in which a state machine can keep its state.
+//! The storage trait for an ordered map in which a state machine can keep its state.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::error::StorageError;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 
-/// A key space of a store: its index in the list of names that the store was opened with. The same
-/// key can exist in several spaces.
+/// A keyspace of a store, identified by its index in the list of names that the store was opened
+/// with. Keyspaces are independent: the same key can exist in several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Keyspace(pub u8);
 
@@ -24,7 +24,7 @@ pub enum Order {
 /// An iterator over keys and values.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
-/// A read-only view of the state at one point. It does not change when the store does.
+/// A read-only, point-in-time view of the state. Later commits do not affect it.
 pub trait StateView: Send + Sync {
     /// The value of a key.
     ///
@@ -33,8 +33,8 @@ pub trait StateView: Send + Sync {
     /// If an I/O operation fails.
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// All keys from `start` (included) to `end` (excluded). Without an `end`, all keys to the last
-    /// one of the space.
+    /// Iterates over the keys from `start` (inclusive) to `end` (exclusive), or to the end of the
+    /// keyspace if `end` is `None`.
     fn scan<'a>(
         &'a self,
         space: Keyspace,
@@ -43,61 +43,61 @@ pub trait StateView: Send + Sync {
         order: Order,
     ) -> Scan<'a>;
 
-    /// The size of a range of keys on the disk, in bytes. It is a rough and cheap estimate, and 0
-    /// for a state in memory.
+    /// A cheap, rough estimate of the on-disk size of a key range, in bytes. Always 0 for an
+    /// in-memory state.
     fn disk_bytes(&self, space: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
         let _ = (space, start, end);
         0
     }
 }
 
-/// One change of a key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// Sets the value of a key. The fields are the space, the key and the value.
+    /// Sets the value of a key. The fields are the keyspace, the key and the value.
     Put(Keyspace, Bytes, Bytes),
     /// Removes a key, if it exists.
     Delete(Keyspace, Bytes),
 }
 
-/// Ordered keys with atomic batches. One thread commits, and many threads read through views.
+/// An ordered map with atomic write batches. One thread commits, and many read through views.
 ///
-/// A commit is atomic, but not durable: after a crash the store holds the state after *some*
-/// commit, the last flushed one or a later one. The state of all spaces is from the same commit.
+/// A commit is atomic but not durable: after a crash, the store holds the state after *some*
+/// commit, the last flushed one or a later one. All keyspaces recover to the same commit.
 pub trait StateStore: Send + Sync {
-    /// The state after the last commit. It does not change when more is committed.
+    /// Returns a view of the state as of the last commit.
     fn view(&self) -> Arc<dyn StateView>;
 
-    /// Performs all mutations atomically.
+    /// Applies all mutations atomically.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails. The error is final.
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError>;
 
-    /// Makes all commits so far durable, in all spaces together.
+    /// Makes all commits so far durable, atomically across keyspaces.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails. The error is final.
     fn flush(&self) -> Result<(), StorageError>;
 
-    /// The value that a key would have after a crash now.
+    /// The value that a key would have if the node crashed now.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
     fn durable_get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Prepares a checkpoint of the state after the last commit. Another thread writes it.
+    /// Prepares a checkpoint of the state as of the last commit, for another thread to write.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may try again.
+    /// If an I/O operation fails. The caller may retry.
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError>;
 
-    /// Replaces the whole state by that of a snapshot, atomically and durably. Existing views do
-    /// not change. The state is marked as being installed until [`StateStore::finish_install`]; see
+    /// Atomically and durably replaces the whole state with a snapshot. Existing views do not
+    /// change. The state stays marked as installing until [`StateStore::finish_install`]; see
     /// [`StateMachine::install`](crate::StateMachine::install).
     ///
     /// # Errors
@@ -105,41 +105,40 @@ pub trait StateStore: Send + Sync {
     /// If the snapshot is not from a state store or an I/O operation fails. The error is final.
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
-    /// Whether the state is marked as being installed.
+    /// Whether the state is marked as installing.
     fn install_unfinished(&self) -> bool;
 
-    /// Removes the mark of an installation, durably.
+    /// Durably clears the installing mark.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails. The error is final.
     fn finish_install(&self) -> Result<(), StorageError>;
 
-    /// Frees the disk space of overwritten and deleted values, in steps. Commits, reads and
-    /// checkpoints continue meanwhile. A store that frees this space immediately does nothing here.
+    /// Incrementally frees the disk space of overwritten and deleted values, while commits, reads
+    /// and checkpoints continue. A no-op for stores that free this space immediately.
     ///
     /// Each step writes new files before it removes the old ones. Before each step, `has_room` is
-    /// called with the most bytes that the step needs for that. If it returns false, the work
-    /// stops. Returns whether all steps were done.
+    /// called with an upper bound on the bytes that the step needs, and the work stops if it
+    /// returns false. Returns whether all steps completed.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may try again, unless the error says that the data is
-    /// damaged.
+    /// If an I/O operation fails. The caller may retry, unless the error reports corruption.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
-    /// The size of the state on the disk or in memory, in bytes. An estimate.
+    /// The estimated size of the state on disk or in memory, in bytes.
     fn size_bytes(&self) -> u64;
 
-    /// The most disk space that a new snapshot needs in addition to the state and the previous
-    /// snapshot, in bytes.
+    /// An upper bound on the disk space that a new snapshot needs on top of the state and the
+    /// previous snapshot, in bytes.
     fn snapshot_bytes(&self) -> u64 {
         self.size_bytes()
     }
 
-    /// The part of [`StateStore::size_bytes`] that is in use. [`StateStore::reclaim`] frees the
-    /// rest. An estimate. It is better for the spaces in `row_counts`, whose number of rows the
-    /// caller knows.
+    /// Estimates how much of [`StateStore::size_bytes`] is live data. [`StateStore::reclaim`] frees
+    /// the rest. `row_counts` improves the estimate for the keyspaces whose row count the caller
+    /// knows.
     ///
     /// # Errors
     ///
@@ -149,23 +148,25 @@ pub trait StateStore: Send + Sync {
         Ok(self.size_bytes())
     }
 
-    /// Sets how many bytes of disk are free for merges of files, which write new files before they
-    /// remove the old ones. The store begins no merge by itself that may need more. Returns the
-    /// most bytes that merges may still need: those that run, and those that may begin.
+    /// Sets how much disk space is available to background compactions, which write new files
+    /// before they remove the old ones. The store starts no automatic compaction that might need
+    /// more than `free_bytes`. Returns an upper bound on the bytes that running and future
+    /// compactions may still need.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may try again.
+    /// If an I/O operation fails. The caller may retry.
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         let _ = free_bytes;
         Ok(0)
     }
 }
 
-/// A state that is kept to be written into a snapshot.
+/// A point-in-time state that is retained until it is written to a snapshot.
 pub trait Checkpoint: Send {
-    /// Writes the state into the sink. The returned view reads the written files, until the sink is
-    /// finished or dropped. On return, the store's own state at this point is durable too.
+    /// Writes the state to the sink. The returned view reads the written files, and is valid until
+    /// the sink is finished or dropped. On return, the store's own state at this point is durable
+    /// too.
     ///
     /// # Errors
     ///

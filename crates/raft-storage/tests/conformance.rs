@@ -1,5 +1,5 @@
-//! The stores of this crate pass the conformance suite. The state on RocksDB is tested in
-//! `rocksdb_state.rs`.
+//! Runs the conformance suites on this crate's stores. For the RocksDB state store, see
+//! `rocksdb/state.rs`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use raft_storage::testing::conformance::{
 use raft_storage::testing::{Failure, Outage, SimFiles};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
 
-/// Segments on simulated files. They are so short that a run needs many of them.
+/// Segments on simulated files, short enough that each run needs many of them.
 struct SimSegments {
     files: SimFiles,
     outage: Outage,
@@ -23,7 +23,7 @@ struct SimSegments {
 
 impl LogFixture for SimSegments {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
-        // Each start needs another seed, since the ids of the segments are derived from it.
+        // Each start needs a fresh seed, because segment ids are derived from it.
         self.seed += 1_000_000;
         let mut config = SegmentsConfig::new(NodeId(1), 7, self.seed, bootstrap.clone());
         config.segment_bytes = 8 * 1024;
@@ -67,7 +67,7 @@ struct OsSegments {
 
 impl LogFixture for OsSegments {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
-        // Each start needs another seed, since the ids of the segments are derived from it.
+        // Each start needs a fresh seed, because segment ids are derived from it.
         self.seed += 1_000_000;
         let files = OsFiles::new(self.directory.path()).expect("the directory is there");
         let mut config = SegmentsConfig::new(NodeId(1), 7, self.seed, bootstrap.clone());
@@ -231,7 +231,7 @@ mod on_rocksdb {
     impl LogFixture for RocksLogs {
         fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
             let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap.clone());
-            // Small, so that files are written often.
+            // A small memtable, so that flushes are frequent.
             config.write_buffer_bytes = 64 * 1024;
             Ok(Box::new(RocksLog::open(self.directory.path(), config)?))
         }

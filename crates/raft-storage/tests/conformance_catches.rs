@@ -1,4 +1,4 @@
-//! The conformance suite detects stores that do not sync, or that lose votes.
+//! The conformance suites detect stores that skip an fsync or lose votes.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use raft_storage::testing::conformance::{LogFixture, SnapshotFixture, log_store,
 use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError};
 
-/// Files whose syncs may do nothing: those of the files, or those of the directories.
+/// Files on which the syncs of files, or of directories, can be turned into no-ops.
 #[derive(Clone)]
 struct FilesWithoutSync {
     files: SimFiles,
@@ -178,7 +178,7 @@ fn snapshots_whose_directories_are_not_synced_are_caught() {
     snapshot_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
 }
 
-/// A log store that loses the vote at a restart.
+/// A log store that loses the vote on restart.
 struct LostVotes {
     disk: MemoryLogDisk,
 }

@@ -1,4 +1,4 @@
-//! Damage to the files of a state or a log on RocksDB is detected.
+//! Corruption of a RocksDB state or log is detected.
 #![cfg(feature = "rocksdb")]
 
 use std::collections::BTreeMap;
@@ -10,17 +10,17 @@ use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, Snapshot
 use raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
 use raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
 
-/// How many bytes of each file are changed, one at a time.
+/// How many bytes of each file are flipped, one at a time.
 const FLIPS: usize = 32;
 
-/// The result of a start after damage.
+/// The result of opening a corrupted store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// The last state was found.
+    /// The latest state was recovered.
     Whole,
-    /// An earlier state was found.
+    /// An earlier state was recovered.
     Earlier,
-    /// The start was rejected, with an error that names the damage.
+    /// Opening failed with an error that reports the corruption.
     Rejected,
 }
 
@@ -36,8 +36,8 @@ fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
         let allowed: &[Outcome] = match (file.as_str(), *damage) {
             // These files are never read.
             ("IDENTITY" | "OPTIONS-" | ".log", _) => &[Outcome::Whole],
-            // An earlier state is no loss: the node applies the missing entries from its Raft log,
-            // or refuses to start if the log no longer has them.
+            // An earlier state loses nothing: the node applies the missing entries from its Raft
+            // log, or fails to start if the log no longer has them.
             ("MANIFEST-", "cut" | "flipped") => {
                 &[Outcome::Whole, Outcome::Earlier, Outcome::Rejected]
             }
@@ -75,7 +75,7 @@ fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
     }
 }
 
-/// Compares what was found with the earlier states, of which the last one is the newest.
+/// Classifies the recovered state. `states` lists all past states, newest last.
 fn outcome_of<T: PartialEq>(found: Result<T, StorageError>, states: &[T]) -> Outcome {
     match found {
         Ok(found) if states.last() == Some(&found) => Outcome::Whole,
@@ -90,8 +90,8 @@ fn outcome_of<T: PartialEq>(found: Result<T, StorageError>, states: &[T]) -> Out
     }
 }
 
-/// Damages each file below a directory in each way, one at a time. Returns the number of outcomes by
-/// kind of file and damage.
+/// Corrupts each file under a directory in each way, one at a time. Counts the outcomes by kind of
+/// file and kind of corruption.
 fn each_damage(
     original: &Path,
     mut check: impl FnMut(&Path) -> Outcome,
@@ -139,7 +139,7 @@ fn kind_of(file: &str) -> String {
     name.trim_matches(|letter: char| letter.is_ascii_digit()).to_owned()
 }
 
-/// The files below a directory, without lock files and info logs.
+/// The files under a directory, excluding lock files and info logs.
 fn files_below(directory: &Path) -> Vec<String> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).expect("is there") {
@@ -158,7 +158,7 @@ fn files_below(directory: &Path) -> Vec<String> {
 
 type Rows = Vec<(Bytes, Bytes)>;
 
-/// Makes a state with several flushes. Returns its rows after each.
+/// Creates a state with several flushes. Returns its rows after each flush.
 fn make_state(directory: &Path) -> Vec<Rows> {
     let store = open_state(directory).expect("opens");
     let mut states = vec![Rows::new()];
@@ -191,8 +191,8 @@ fn rows(store: &RocksState) -> Result<Rows, StorageError> {
     Ok(rows)
 }
 
-/// Writes some groups. Returns the term of the hard state and the last index after each. With
-/// `is_idle`, the store is idle after the last one.
+/// Writes 20 groups. Returns the term and the last index after each. With `is_idle`, calls `idle`
+/// after the last group.
 fn make_log(directory: &Path, is_idle: bool) -> Vec<(u64, u64)> {
     let mut log = open_log(directory).expect("opens");
     let mut states = vec![(0, 0)];

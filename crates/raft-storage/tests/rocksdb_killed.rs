@@ -1,9 +1,6 @@
-//! A process commits, flushes, and writes and installs checkpoints. It is killed at 200 random
-//! points. Each time, the state on the disk must be the one after some commit, which a hash over
-//! all rows shows. It must include everything that was reported as durable.
-//!
-//! This test has a file of its own, since a process that is being started briefly holds the locks
-//! of all stores that are open in its parent.
+//! A child process commits, flushes, and writes and installs checkpoints, and is killed at 200
+//! random points. Each time, a hash of all rows must show that the state on disk is the state after
+//! some commit. It must include everything that was reported as durable.
 #![cfg(feature = "rocksdb")]
 
 use std::collections::BTreeMap;
@@ -21,7 +18,7 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
 const NAME: &str = "killed_at_200_random_points_the_state_equals_a_replay";
-/// The environment variables with the directory and the seed of the process to be killed.
+/// The environment variables that pass the directory and the seed to the child process.
 const DIRECTORY: &str = "BALSA_KILLED_DIR";
 const SEED: &str = "BALSA_KILLED_SEED";
 
@@ -69,7 +66,7 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
     }
 }
 
-/// What a process reported before it was killed.
+/// What the child reported before it was killed.
 #[derive(Clone, Copy, Default)]
 struct Report {
     committed: u64,
@@ -81,8 +78,8 @@ struct Report {
 }
 
 impl Report {
-    /// The oldest commit that may be found. An interrupted installation may have replaced the state
-    /// by an older snapshot.
+    /// The oldest commit that may be recovered. An interrupted install may have replaced the state
+    /// with an older snapshot.
     fn least_durable(&self) -> u64 {
         self.installing.map_or(self.durable, |index| index.min(self.durable))
     }
@@ -112,8 +109,8 @@ impl Report {
 fn kill(directory: &Path, seed: u64, before: Report) -> Report {
     let mut last = Report { activity: "starting", installing: None, ..before };
     let (mut worker, mut lines) = Worker::start(directory, seed);
-    // The reports after which the process is killed, and how many of them to wait for at most.
-    // Without a report, it is killed soon after its start.
+    // The kinds of report that trigger the kill, and the most of each to wait for. With no report,
+    // the child is killed soon after it starts.
     let points =
         [("", 1), ("committed", 200), ("flushing", 4), ("checkpointing", 3), ("installing", 2)];
     let (event, most) = points[draw(seed, 1, points.len())];
@@ -137,7 +134,7 @@ fn kill(directory: &Path, seed: u64, before: Report) -> Report {
     last
 }
 
-/// The process to be killed. It is also killed if the test ends early.
+/// The child process, which is also killed if the test ends early.
 struct Worker(Child);
 
 impl Worker {
@@ -157,7 +154,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // It has ended already unless the test failed.
+        // The child has already exited, unless the test failed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -211,7 +208,7 @@ fn run_worker(directory: &Path, seed: u64) -> ! {
     unreachable!("the numbers do not end before the process does")
 }
 
-/// Reports to the parent, and exits if there is none.
+/// Reports to the parent, and exits if the parent is gone.
 fn report(word: &str, number: u64) {
     if writeln!(std::io::stdout(), "{word} {number}").is_err() {
         std::process::exit(1);
@@ -256,7 +253,7 @@ fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta { position: Position::new(1, index), membership }
 }
 
-/// The batch of a number. It is always the same. Keys repeat, and some rows are deleted.
+/// The deterministic batch for a commit number. Keys repeat, and some rows are deleted.
 fn batch(number: u64) -> Vec<Mutation> {
     let count = Bytes::copy_from_slice(&number.to_be_bytes());
     let mut batch = vec![Mutation::Put(Keyspace(0), Bytes::from_static(COUNTER), count)];
@@ -273,7 +270,7 @@ fn batch(number: u64) -> Vec<Mutation> {
     batch
 }
 
-/// The digests after each number of batches, computed when needed.
+/// The digest after each number of batches, computed lazily.
 struct Replay {
     rows: BTreeMap<(Keyspace, Bytes), Bytes>,
     digests: Vec<u64>,
@@ -335,7 +332,7 @@ fn number(value: Option<Bytes>) -> u64 {
     value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().expect("eight bytes")))
 }
 
-/// A number below `bound` that depends only on the seed and the purpose. Each use passes another
+/// A number below `bound` that depends only on `seed` and `purpose`. Each caller passes a different
 /// `purpose`, so that the numbers are independent.
 fn draw(seed: u64, purpose: u64, bound: usize) -> usize {
     let mut hasher = DefaultHasher::new();

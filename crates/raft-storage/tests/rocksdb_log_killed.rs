@@ -1,8 +1,5 @@
-//! A process writes groups to a log on RocksDB. It is killed at 50 points. Each time the log must
-//! have everything that was acknowledged, and at most one group more.
-//!
-//! This test has a file of its own, since a process that is being started briefly holds the locks
-//! of all stores that are open in its parent.
+//! A child process writes groups to a RocksDB log, and is killed at 50 points. Each time, the log
+//! must hold everything that was acknowledged, and at most one more group.
 #![cfg(feature = "rocksdb")]
 
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +13,7 @@ use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
 use raft_storage::{LogStore, LogWrite};
 
 const NAME: &str = "killed_at_50_points_the_log_holds_what_was_acknowledged";
-/// The environment variable with the directory of the process to be killed.
+/// The environment variable that passes the directory to the child process.
 const DIRECTORY: &str = "BALSA_KILLED_LOG";
 
 #[test]
@@ -47,7 +44,7 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
     assert!(acknowledged > 100, "the processes hardly wrote: {acknowledged} groups");
 }
 
-/// Starts a process that writes, and kills it some groups later. Returns the number of the last
+/// Starts a writing child process and kills it some groups later. Returns the number of the last
 /// group that it acknowledged.
 fn write_and_kill(directory: &Path, kill: u64, before: u64) -> u64 {
     let this = std::env::current_exe().expect("a test knows its own file");
@@ -71,12 +68,12 @@ fn write_and_kill(directory: &Path, kill: u64, before: u64) -> u64 {
     last
 }
 
-/// The process to be killed. It is also killed if the test ends early.
+/// The child process, which is also killed if the test ends early.
 struct Worker(Child);
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // It has ended already unless the test failed.
+        // The child has already exited, unless the test failed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -100,7 +97,7 @@ fn write_until_killed(directory: &Path) -> ! {
         if group % 9 == 0 {
             log.idle().expect("idles");
         }
-        // Exit if the parent has ended.
+        // Exit if the parent is gone.
         if writeln!(std::io::stdout(), "group {group}").is_err() {
             std::process::exit(1);
         }
@@ -111,7 +108,7 @@ fn write_until_killed(directory: &Path) -> ! {
 fn open(directory: &Path) -> RocksLog {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
     let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap);
-    // Small, so that files are written often.
+    // A small memtable, so that flushes are frequent.
     config.write_buffer_bytes = 64 * 1024;
     RocksLog::open(directory, config).expect("opens")
 }

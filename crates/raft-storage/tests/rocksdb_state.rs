@@ -1,5 +1,5 @@
-//! The state on RocksDB passes the conformance suite. Further tests check what is specific to it:
-//! what is durable, what a checkpoint contains, and which directories are removed.
+//! Runs the conformance suite on the RocksDB state store, and tests what is specific to it: what is
+//! durable, what a checkpoint contains, and which directories are removed.
 #![cfg(feature = "rocksdb")]
 
 use std::fs;
@@ -18,11 +18,11 @@ use raft_storage::testing::SimFiles;
 use raft_storage::testing::conformance::{StateFixture, state_store};
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
-/// States in a temporary directory. Closing a store writes nothing, so what was not flushed is lost
-/// when it is dropped.
+/// States in a temporary directory. Closing a store writes nothing, so dropping it loses the
+/// unflushed commits.
 struct RocksStates {
     directory: tempfile::TempDir,
-    /// Whether checkpoints are streamed, and not written to real directories.
+    /// Whether checkpoints are streamed instead of written to real directories.
     streamed: bool,
 }
 
@@ -75,7 +75,7 @@ fn a_checkpoint_does_not_include_later_commits() {
         let first = 1 + round * 1_000;
         put(&store, first);
         let pinned = store.checkpoint().unwrap();
-        // Commit more than several buffers, and flush.
+        // Commit several memtables' worth, with flushes.
         for number in first + 1..first + 400 {
             put(&store, number);
             if number % 97 == 0 {
@@ -127,7 +127,7 @@ fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
     let directory = temporary();
     let store = open(directory.path());
     let key = |number: u8| Bytes::from(vec![number]);
-    // Each value fills a block of a file, so that equal values are not compressed either.
+    // Each value fills an SST block, so that equal values do not compress either.
     let put = |number| Mutation::Put(Keyspace(1), key(number), random_bytes(5_000));
     store.commit((0..5).map(put).collect()).unwrap();
     store.flush().unwrap();
@@ -191,8 +191,8 @@ fn a_checkpoint_links_tables() {
     assert!(view.scan(Keyspace(1), b"", None, Order::Ascending).all(|row| row.is_ok()));
 }
 
-/// Tables are the files `*.sst`. A state of 100 GB has 1,500 of them or more, and a process with
-/// many clients may have few free file descriptors.
+/// A 100 GB state has at least 1,500 SST files, and a process with many clients may have few file
+/// descriptors to spare.
 #[test]
 fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
     let directory = temporary();
@@ -327,8 +327,8 @@ fn memory_and_rocksdb_read_each_others_snapshots() {
     assert_eq!(read(&*open(directory.path()).view()), 2_001, "it is durable");
 }
 
-/// The state is merged while it is written. A later merge of the whole state in one step would need
-/// a lot of space.
+/// The state is compacted while it is written. Compacting all of it at once later would need a lot
+/// of space.
 #[test]
 fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
     let directory = temporary();
@@ -392,7 +392,7 @@ fn a_wrong_directory_is_rejected() {
 
 const SPACES: [&str; 2] = ["one", "two"];
 
-/// Small buffers, so that files are written and merged often.
+/// Small memtables, so that flushes and compactions are frequent.
 fn small() -> RocksConfig {
     let mut config = RocksConfig::new(NodeId(1), 7, 42);
     config.options.block_cache_bytes = 1024 * 1024;
@@ -465,7 +465,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Bytes that cannot be compressed.
+/// Incompressible bytes.
 fn random_bytes(length: usize) -> Bytes {
     let mut number = 1u64;
     let mut byte = || {

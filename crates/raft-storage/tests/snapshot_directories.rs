@@ -1,4 +1,4 @@
-//! The directories of the snapshot store, and snapshots with files that the state machine has linked.
+//! Tests of the snapshot store's directories, and of files that the state machine hard-links.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -152,7 +152,7 @@ fn files_put_into_the_directory_belong_to_the_snapshot() {
     assert!(lengths.into_iter().eq(wanted));
 }
 
-/// Makes a snapshot with a link to an existing file.
+/// Creates a snapshot that hard-links an existing file.
 fn make_of(store: &FileSnapshots, index: u64, table: &Path) {
     let sink = store.create().unwrap();
     let directory = sink.directory().expect("a real directory");

@@ -1,5 +1,5 @@
-//! A small state machine passes the conformance suite on every state store. Incorrect variants of
-//! it do not.
+//! A small state machine passes the conformance suite on every state store, and its buggy variants
+//! fail.
 
 use std::sync::Arc;
 
@@ -19,15 +19,15 @@ const APPLIED: &[u8] = b"applied";
 const MEMBERSHIP: &[u8] = b"membership";
 const TEXT: &[u8] = b"text";
 
-/// The fault of a state machine.
+/// A bug in the state machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
     /// The position is not committed together with the text.
     SplitCommits,
-    /// The state depends on the batches.
+    /// The state depends on how entries are batched.
     CountsBatches,
-    /// The snapshot has the state at the time of writing, not of its preparation.
+    /// The snapshot holds the state as of when it is written, not when it was prepared.
     LateSnapshot,
 }
 

@@ -6,8 +6,8 @@
 //!   snapshots ─┘                 └── testing::SimFiles    simulates crashes and I/O errors
 //! ```
 //!
-//! Only two calls make anything durable: [`File::sync`] the content of a file, and
-//! [`Files::sync_dir`] the names in a directory. Everything else may or may not survive a power
+//! Only two calls make anything durable: [`File::sync`] for a file's contents, and
+//! [`Files::sync_dir`] for a directory's entries. Any other change may or may not survive a power
 //! loss, in any order.
 
 mod os;
@@ -18,10 +18,10 @@ use std::sync::Arc;
 
 pub use os::{DiskSpace, OsFiles};
 
-/// A directory and everything below it. Names are relative paths with `/` between the parts. The empty
-/// name is the directory itself.
+/// A directory tree. Names are relative paths with `/` as the separator. The empty name is the root
+/// directory.
 pub trait Files: Send + Sync {
-    /// The full path of a name, for messages.
+    /// The full path of `name`, for error messages.
     fn describe(&self, name: &str) -> String;
 
     /// Creates an empty file.
@@ -45,31 +45,30 @@ pub trait Files: Send + Sync {
     /// If an I/O operation fails.
     fn create_dir(&self, name: &str) -> io::Result<()>;
 
-    /// A view with a subdirectory as its root. The subdirectory is created, durably, if it does not
-    /// exist.
+    /// Returns a view rooted at a subdirectory, which is created durably if it does not exist.
     ///
     /// # Errors
     ///
     /// If an I/O operation fails.
     fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>>;
 
-    /// Renames a file or directory within its directory, atomically. An existing file of the new name is
-    /// replaced.
+    /// Atomically renames a file or directory within its parent directory, replacing any existing
+    /// file named `to`.
     ///
     /// # Errors
     ///
     /// If it does not exist or an I/O operation fails.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file. Open handles can still read it. Its space becomes free some time later.
+    /// Removes a file. Open handles can still read it, and its space is freed later.
     ///
     /// # Errors
     ///
     /// If it does not exist or an I/O operation fails.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Removes a file whose readers all share this handle. Once they have dropped it, the space may
-    /// be freed in small steps.
+    /// Removes a file whose readers all share the handle `file`. Once they have dropped it, the
+    /// space may be freed incrementally.
     ///
     /// # Errors
     ///
@@ -90,17 +89,17 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If one of them does not exist or an I/O operation fails.
+    /// If either does not exist or an I/O operation fails.
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool>;
 
-    /// Makes the names in a directory durable: creations, renames and removals.
+    /// Fsyncs a directory, making the creations, renames and removals in it durable.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. It is unknown then what is durable.
+    /// If an I/O operation fails, in which case it is unknown what is durable.
     fn sync_dir(&self, name: &str) -> io::Result<()>;
 
-    /// The names in a directory, sorted.
+    /// Lists the names in a directory, sorted.
     ///
     /// # Errors
     ///
@@ -115,39 +114,39 @@ pub trait Files: Send + Sync {
     /// [`io::ErrorKind::WouldBlock`] if the file is already locked.
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>>;
 
-    /// The real path of a name. `None` for simulated files.
+    /// The OS path of `name`, or `None` for in-memory and simulated files.
     fn real_path(&self, name: &str) -> Option<PathBuf>;
 }
 
 /// An open file. Offsets and lengths are in bytes.
 pub trait File: Send + Sync {
-    /// Fills the buffer `into` with the bytes from `offset` on.
+    /// Fills `into` with the bytes starting at `offset`.
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::UnexpectedEof`] if the file has fewer bytes there.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all bytes at an offset. They are not durable before [`File::sync`].
+    /// Writes all of `bytes` at `offset`. They are not durable until [`File::sync`].
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. Some of the bytes may be written then.
+    /// If an I/O operation fails, possibly after a partial write.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Extends the file to at least this length with zeros, and allocates the space.
+    /// Allocates disk space and zero-extends the file to at least `length`.
     ///
     /// # Errors
     ///
     /// If there is not enough space.
     fn preallocate(&self, length: u64) -> io::Result<()>;
 
-    /// Makes everything written so far durable, and the length of the file too.
+    /// Makes all writes so far durable, including the file's length.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. It is unknown then what is durable, and a later successful sync
-    /// does not change that.
+    /// If an I/O operation fails. It is then unknown what is durable, even after a later successful
+    /// sync.
     fn sync(&self) -> io::Result<()>;
 
     /// The length of the file.

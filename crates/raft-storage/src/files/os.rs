@@ -1,9 +1,9 @@
-//! The files of the operating system.
+//! [`Files`] on the operating system's file system.
 //!
-//! **Removed files.** A file system frees the space of a file within its journal, and a sync of
-//! another file waits for that: about 15 ms for 64 MB, and half a second for an old log of a
-//! gigabyte. So this module keeps a removed file open, and a thread truncates it in small steps.
-//! Each step frees a part of the space. If the process ends, the system frees the rest.
+//! **Removed files.** A file system frees a file's space in a journal transaction, which blocks
+//! fsyncs of other files: about 15 ms for 64 MB, and half a second for a gigabyte of old log. This
+//! module therefore keeps a removed file open while a background thread truncates it in small
+//! steps. If the process exits, the kernel frees the rest.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -23,11 +23,11 @@ pub struct OsFiles {
 }
 
 impl OsFiles {
-    /// The directory at this path. It is created durably if it does not exist, with its parents.
+    /// Opens the directory at `root`, durably creating it and its parents if necessary.
     ///
     /// # Errors
     ///
-    /// If the system call fails to create it.
+    /// If the directory cannot be created.
     pub fn new(root: impl Into<PathBuf>) -> io::Result<OsFiles> {
         let root = root.into();
         create_all(&root)?;
@@ -145,8 +145,8 @@ impl File for OsFile {
         };
         match allocated {
             Ok(()) => Ok(()),
-            // The file system does not support the call. Set the length only. A later write may
-            // fail then for lack of space.
+            // The file system does not support `fallocate`. Only set the length, so a later write
+            // may fail with ENOSPC.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                 self.file.set_len(length)
             }
@@ -163,7 +163,7 @@ impl File for OsFile {
     }
 }
 
-/// The system releases the lock when the file is closed, also if the process is killed.
+/// The kernel releases the lock when the file is closed, even if the process is killed.
 struct OsLock {
     _file: fs::File,
 }
@@ -180,8 +180,8 @@ fn create_all(path: &Path) -> io::Result<()> {
     sync_path(parent)
 }
 
-/// As in etcd, only the owner may enter the directory. Otherwise each user of the machine could read
-/// all keys.
+/// Creates a directory that only its owner can access. Otherwise every user of the machine could
+/// read the replicated data.
 fn create_one(path: &Path) -> io::Result<()> {
     match fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
@@ -211,7 +211,7 @@ fn sync_path(path: &Path) -> io::Result<()> {
     fs::File::open(path)?.sync_all()
 }
 
-/// The space on a file system, in bytes, for a process without privileges.
+/// The space on a file system as seen by an unprivileged process, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The free space.
@@ -221,11 +221,11 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The space on the file system of a file or directory.
+    /// Queries the file system that contains `path`.
     ///
     /// # Errors
     ///
-    /// If it does not exist or the system call fails.
+    /// If `path` does not exist or `statvfs` fails.
     pub fn at(path: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -236,15 +236,15 @@ impl DiskSpace {
 /// How much is freed in one step, in bytes.
 const STEP_BYTES: u64 = 1024 * 1024;
 
-/// The pause after a step. It limits the rate to 128 MB a second.
+/// The delay after each step, which limits the rate to 128 MB/s.
 const PAUSE: Duration = Duration::from_millis(8);
 
-/// How many bytes in total, and how many removed files, may wait until their space is freed. If
-/// there are more, the space is freed immediately. Each waiting file needs a file descriptor.
+/// Limits on the queue of removed files, in total bytes and in files (each holds a file
+/// descriptor). Beyond these limits, space is freed immediately.
 const MAX_WAITING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 const MAX_WAITING_FILES: usize = 128;
 
-/// How often to check, with a pause in between, whether the last reader has finished.
+/// How many times to poll for the last reader to finish.
 const READER_CHECKS: u32 = 100;
 
 static REMOVED_FILES: Mutex<RemovedFiles> =
@@ -253,21 +253,20 @@ static REMOVED_FILES: Mutex<RemovedFiles> =
 struct RemovedFiles {
     files: VecDeque<RemovedFile>,
     bytes: u64,
-    /// Whether a thread is running that frees the files.
+    /// Whether the background thread is running.
     has_thread: bool,
 }
 
-/// An open file that has no name any more.
+/// An open file that has been unlinked.
 struct RemovedFile {
     file: fs::File,
     bytes: u64,
-    /// The handle that all readers share, if it is known.
+    /// The handle that all readers share, if known.
     handle: Option<Arc<dyn File>>,
 }
 
-/// Frees the space of a removed file in the background. `handle` is the one that all readers of the
-/// file share, if it is known. Then the space is freed in small steps, after the last reader has
-/// dropped the handle.
+/// Frees a removed file's space in the background. If the `handle` that all readers share is known,
+/// the file is truncated in small steps once the last reader has dropped it.
 fn free_gradually(file: fs::File, handle: Option<Arc<dyn File>>) {
     let bytes = file.metadata().map_or(0, |metadata| freed_bytes(&metadata));
     let mut waiting = removed_files();
@@ -286,7 +285,7 @@ fn free_gradually(file: fs::File, handle: Option<Arc<dyn File>>) {
     }
 }
 
-/// Frees all waiting files immediately, because the disk is full. Returns whether there were any.
+/// Frees all queued files immediately, when the disk is full. Returns whether there were any.
 fn free_all() -> bool {
     let mut waiting = removed_files();
     waiting.bytes = 0;
@@ -295,7 +294,7 @@ fn free_all() -> bool {
     !files.is_empty()
 }
 
-/// Frees the waiting files, and ends when there are none.
+/// The background thread: frees the queued files, and exits when the queue is empty.
 fn free_waiting() {
     loop {
         let mut waiting = removed_files();
@@ -315,18 +314,18 @@ impl RemovedFile {
         if self.wait_for_readers() {
             while left > STEP_BYTES {
                 left -= STEP_BYTES;
-                // If it fails, the space is freed when the file is closed.
+                // On failure, the space is freed when the file is closed.
                 let _ = self.file.set_len(left);
                 thread::sleep(PAUSE);
             }
         }
         drop(self.file);
-        // The rest was freed in one step. Pause for as long as small steps would have taken.
+        // The rest was freed at once. Sleep for as long as small steps would have taken.
         thread::sleep(PAUSE * u32::try_from(left / STEP_BYTES).unwrap_or(u32::MAX));
     }
 
-    /// Waits until the last reader has finished, for a limited time. Returns whether it has. False
-    /// if the readers are unknown.
+    /// Waits for the last reader to finish. Returns false on timeout, or if the readers are
+    /// unknown.
     fn wait_for_readers(&self) -> bool {
         let Some(handle) = &self.handle else { return false };
         (0..READER_CHECKS).any(|check| {
@@ -338,7 +337,7 @@ impl RemovedFile {
     }
 }
 
-/// How many bytes are freed with the file: none if it has another name.
+/// How many bytes closing the file frees: none if it has another hard link.
 fn freed_bytes(metadata: &fs::Metadata) -> u64 {
     if metadata.nlink() == 0 { metadata.len() } else { 0 }
 }
@@ -393,7 +392,7 @@ mod tests {
 
     const LENGTH: u64 = 3 * 1024 * 1024;
 
-    /// A new file, and a function that returns its length even after it was removed.
+    /// Creates a file, and a closure that returns its length even after it is removed.
     fn create_watched(files: &OsFiles, name: &str) -> (Arc<dyn File>, impl Fn() -> u64) {
         let file = files.create(name).unwrap();
         file.preallocate(LENGTH).unwrap();

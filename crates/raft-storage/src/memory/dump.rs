@@ -1,6 +1,6 @@
-//! The file format in which a state in memory is written to a snapshot.
+//! The dump format, in which an in-memory state is written to a snapshot.
 //!
-//! The snapshot has one file, `state`. All numbers little-endian:
+//! The snapshot has one file, `state`. All integers are little-endian:
 //!
 //! ```text
 //!   magic      8 bytes  "BALSAMEM"
@@ -10,9 +10,9 @@
 //!   end        u8       255
 //! ```
 //!
-//! Records are sorted by space and key, so equal states give equal files. A state on RocksDB reads
-//! this format too, and a state in memory reads the files of RocksDB. So the members of a cluster
-//! may use different stores.
+//! Records are sorted by keyspace and key, so equal states produce identical files. The RocksDB
+//! store reads this format too, and the in-memory store reads RocksDB snapshots, so the members of
+//! a cluster may use different stores.
 
 use std::io;
 
@@ -23,14 +23,14 @@ use crate::error::StorageError;
 use crate::snapshot_store::{Chunk, SnapshotSink, SnapshotSource};
 use crate::state_store::{Keyspace, Mutation};
 
-/// The name of the file. No file of RocksDB has this name, so it identifies the format.
+/// The file name. RocksDB has no file of this name, so it identifies the format.
 pub(crate) const FILE: &str = "state";
 const MAGIC: &[u8; 8] = b"BALSAMEM";
 const FORMAT: u32 = 1;
 const END: u8 = 255;
 /// How many bytes are written to the sink, or read from the source, at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// The least size of a batch of keys and values, in bytes.
+/// The minimum size of a batch of keys and values, in bytes.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 pub(super) fn write(
@@ -64,7 +64,7 @@ pub(super) fn write(
     sink.write(&out)
 }
 
-/// Reads a state from a snapshot, in this format or in that of RocksDB.
+/// Reads a state from a snapshot, which is either a dump or a RocksDB checkpoint.
 pub(super) fn read(
     names: &[String],
     snapshot: &mut dyn SnapshotSource,
@@ -128,12 +128,12 @@ pub(crate) fn read_records(
         }
     }
     take(batch)?;
-    // The checksum of the file is checked with its last chunk.
+    // The file's checksum is verified when its last chunk is read.
     while stream.read()? {}
     Ok(())
 }
 
-/// Reads a state from the files of RocksDB.
+/// Reads the records of a RocksDB checkpoint.
 #[cfg(feature = "rocksdb")]
 fn read_tables(
     names: &[String],
@@ -148,7 +148,7 @@ fn read_tables(
     crate::rocksdb::read_snapshot(&directory, names, take)
 }
 
-/// Returns an error: without RocksDB its files cannot be read.
+/// Fails, because a checkpoint cannot be read without RocksDB.
 #[cfg(not(feature = "rocksdb"))]
 fn read_tables(
     _: &[String],
@@ -181,7 +181,7 @@ impl Stream<'_> {
         Ok(self.take(size_of::<u32>())?.get_u32_le())
     }
 
-    /// Reads the next chunk. False if there is none.
+    /// Reads the next chunk. Returns false at the end.
     fn read(&mut self) -> Result<bool, StorageError> {
         let Some(chunk) = self.snapshot.next_chunk(CHUNK_BYTES)? else { return Ok(false) };
         if chunk.file != FILE {

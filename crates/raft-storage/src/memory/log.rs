@@ -1,4 +1,4 @@
-//! A log store in memory.
+//! An in-memory log store.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,19 +8,18 @@ use raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 
-/// A [`LogStore`] in memory. Each write is durable immediately.
+/// An in-memory [`LogStore`]. Every write is immediately durable.
 pub struct MemoryLog {
     disk: MemoryLogDisk,
-    /// The number of this store among those that were opened on the disk. Only the last one may
-    /// write.
+    /// Counts the stores opened on the disk. Only the latest one may write.
     incarnation: u64,
     recovered: RecoveredLog,
     failed: bool,
 }
 
 impl MemoryLog {
-    /// Opens the log on the disk. On a new disk it is empty and begins after `bootstrap`. An older
-    /// store on the same disk can no longer write.
+    /// Opens the log on `disk`. A new log is empty and starts after `bootstrap`. Older stores on
+    /// the same disk can no longer write.
     pub fn open(disk: &MemoryLogDisk, bootstrap: SnapshotMeta) -> MemoryLog {
         let mut contents = disk.lock();
         contents.incarnation += 1;
@@ -94,8 +93,8 @@ impl LogReader for MemoryLogReader {
     }
 }
 
-/// What a [`MemoryLog`] has on its disk. Clones share it, and it outlives the stores that are
-/// opened on it.
+/// The simulated disk of a [`MemoryLog`]. Clones share the contents, which outlive the stores
+/// opened on the disk.
 #[derive(Clone, Default)]
 pub struct MemoryLogDisk {
     contents: Arc<Mutex<Contents>>,
@@ -116,7 +115,7 @@ struct Contents {
 struct Log {
     hard_state: HardState,
     summary: LogSummary,
-    /// The entries that are not purged.
+    /// The entries that have not been purged.
     entries: Vec<Entry>,
 }
 
@@ -126,19 +125,19 @@ impl MemoryLogDisk {
         MemoryLogDisk::default()
     }
 
-    /// How many writes were performed, by all stores.
+    /// The total number of writes by all stores.
     pub fn writes(&self) -> u64 {
         self.lock().writes
     }
 
-    /// Plans a crash of the machine at the write of this number; see [`MemoryLogDisk::writes`].
-    /// This write and all later ones fail until [`MemoryLogDisk::restart`]. Earlier writes of the
-    /// same group stay. `None` cancels the plan.
+    /// Schedules a crash at the given write, as counted by [`MemoryLogDisk::writes`]. That write
+    /// and all later ones fail until [`MemoryLogDisk::restart`]. Earlier writes of the same group
+    /// persist. `None` cancels the crash.
     pub fn crash_at(&self, write: Option<u64>) {
         self.lock().crash_at = write;
     }
 
-    /// Ends the process of the open store, and cancels a planned crash.
+    /// Simulates a process restart: fences off the open store and cancels a scheduled crash.
     pub fn restart(&self) {
         let mut contents = self.lock();
         contents.incarnation += 1;
@@ -152,7 +151,7 @@ impl MemoryLogDisk {
 }
 
 impl Contents {
-    /// Performs one write of a store.
+    /// Applies one write on behalf of a store.
     fn perform(&mut self, incarnation: u64, write: &LogWrite) -> Result<(), StorageError> {
         self.writes += 1;
         if self.crash_at.is_some_and(|at| self.writes >= at) {
@@ -176,7 +175,7 @@ impl Log {
         }
     }
 
-    /// The entries from `first` on.
+    /// The entries starting at `first`.
     fn from(&self, first: Index) -> &[Entry] {
         let skipped = first.distance_from(self.summary.first_index()) as usize;
         self.entries.get(skipped..).unwrap_or_default()

@@ -1,9 +1,9 @@
-//! Stores in memory, for tests, simulations and trials.
+//! In-memory stores, for tests, simulations and nodes without a disk.
 //!
-//! What a real store has on its disk is here in a separate object that outlives the store: a
-//! [`MemoryDisk`] for a [`MemoryState`], a [`MemoryLogDisk`] for a [`MemoryLog`]. To simulate a
-//! crash, drop the store, call `restart` on the disk, and open another store on it. It finds what
-//! was flushed, and not what was only committed.
+//! What a real store keeps on disk lives in a separate object that outlives the store: a
+//! [`MemoryDisk`] for a [`MemoryState`], and a [`MemoryLogDisk`] for a [`MemoryLog`]. To simulate a
+//! crash, drop the store, call `restart` on the disk, and open a new store on it. The new store
+//! sees what was flushed, but not what was only committed.
 //!
 //! ```text
 //!   MemoryState ── flush, checkpoint, install ──▶ MemoryDisk

@@ -1,4 +1,4 @@
-//! A state store in memory.
+//! An in-memory state store.
 
 use std::io;
 use std::ops::Bound;
@@ -14,12 +14,11 @@ use crate::random::Random;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 use crate::state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};
 
-/// A [`StateStore`] in memory. Views and checkpoints are cheap.
+/// An in-memory [`StateStore`]. Views and checkpoints are cheap.
 pub struct MemoryState {
     disk: MemoryDisk,
     names: Arc<Vec<String>>,
-    /// The number of this store among those that were opened on the disk. Only the last one may
-    /// write.
+    /// Counts the stores opened on the disk. Only the latest one may write.
     incarnation: u64,
     current: Mutex<Current>,
 }
@@ -31,12 +30,12 @@ struct Current {
 }
 
 impl MemoryState {
-    /// Opens the durable state of the disk, with one space per name. An older store on the same
-    /// disk can no longer write.
+    /// Opens the durable state on `disk`, with one keyspace per name. Older stores on the same disk
+    /// can no longer write.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the disk was written with another number of spaces.
+    /// [`StorageError::Rejected`] if the disk was written with a different number of keyspaces.
     pub fn open(disk: &MemoryDisk, spaces: &[&str]) -> Result<MemoryState, StorageError> {
         let mut durable = disk.lock();
         let state = durable.state.clone().unwrap_or_else(|| Spaces::empty(spaces.len()));
@@ -170,7 +169,7 @@ impl Checkpoint for MemoryCheckpoint {
     }
 }
 
-/// Rejects the operations of a store after its process has ended.
+/// Rejects operations of a store whose process has exited.
 fn check_incarnation(
     durable: &Durable,
     incarnation: u64,
@@ -186,8 +185,8 @@ fn check_incarnation(
 /// On a disk with a seed, one in this many commits is flushed immediately.
 const EARLY_FLUSH_ODDS: u64 = 8;
 
-/// What a [`MemoryState`] has on its disk. Clones share it, and it outlives the stores that are
-/// opened on it.
+/// The simulated disk of a [`MemoryState`]. Clones share the contents, which outlive the stores
+/// opened on the disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     durable: Arc<Mutex<Durable>>,
@@ -219,8 +218,8 @@ impl MemoryDisk {
         MemoryDisk { durable: Arc::new(Mutex::new(durable)) }
     }
 
-    /// Ends the process of the open store. It can no longer write, and what it did not flush is
-    /// lost.
+    /// Simulates a process restart: the open store can no longer write, and its unflushed commits
+    /// are lost.
     pub fn restart(&self) {
         self.lock().incarnation += 1;
     }
@@ -245,7 +244,7 @@ impl Durable {
         self.flush(state, commits);
     }
 
-    /// Draws at random whether the current commit becomes durable without a flush.
+    /// Randomly decides whether the current commit becomes durable without a flush.
     pub(super) fn draws_early_flush(&mut self) -> bool {
         self.random.as_mut().is_some_and(|random| random.one_in(EARLY_FLUSH_ODDS))
     }
@@ -253,8 +252,8 @@ impl Durable {
 
 type Map = RedBlackTreeMapSync<Bytes, Bytes>;
 
-/// All spaces of a state, each a persistent map. A clone is cheap and does not change. A change
-/// costs the logarithm of the number of keys.
+/// All keyspaces of a state, each a persistent map. Clones are cheap and independent, and a
+/// mutation takes O(log n).
 #[derive(Clone)]
 pub(crate) struct Spaces {
     pub(crate) maps: Arc<Vec<Map>>,
@@ -280,7 +279,7 @@ impl Spaces {
         for mutation in batch {
             match mutation {
                 Mutation::Put(space, key, value) => {
-                    // Copied, since the given bytes may be a small part of a large buffer.
+                    // Copy the bytes, which may be a small slice of a large buffer.
                     let (key, value) = (owned(&key), owned(&value));
                     let map = &mut maps[usize::from(space.0)];
                     if let Some(old) = map.get(&key) {
@@ -304,7 +303,7 @@ impl Spaces {
         self.map(space).get(key).cloned()
     }
 
-    /// All keys of one space, in order.
+    /// All rows of one keyspace, in key order.
     pub(super) fn all(&self, space: Keyspace) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.map(space).iter()
     }

@@ -1,7 +1,7 @@
-//! Checkpoints of the state, without blocking commits.
+//! Checkpoints of the state that do not block commits.
 //!
-//! RocksDB can make a checkpoint only of what is in files, and not of the latest commits, which are
-//! in buffers in memory. So a checkpoint of the state after a certain commit has three steps:
+//! A RocksDB checkpoint covers only SST files, not the latest commits, which are still in
+//! memtables. Checkpointing the state as of a given commit therefore takes three steps:
 //!
 //! ```text
 //!   pin        close the buffers and begin to write them         the apply thread, quick
@@ -9,10 +9,9 @@
 //!   capture    wait for the writing, then link the files         another thread
 //! ```
 //!
-//! The new buffers must not be written before the capture. So some operations capture first: a
-//! commit that might fill a buffer, a flush, a merge on request, and the next pin. During a merge
-//! on request, a state is captured as soon as it is pinned. (A merge is what RocksDB calls a
-//! compaction.)
+//! The new memtables must not be flushed before the capture. These operations therefore capture
+//! first: a commit that might fill a memtable, a flush, a manual compaction, and the next pin.
+//! During a manual compaction, a state is captured as soon as it is pinned.
 
 use std::fs::File;
 use std::io::Read;
@@ -29,19 +28,19 @@ use crate::error::StorageError;
 use crate::snapshot_store::SnapshotSink;
 use crate::state_store::{Checkpoint, StateView};
 
-/// How often to check whether the buffers are written. RocksDB has no notification for it.
+/// How often to poll for the flush to finish. RocksDB has no notification for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// RocksDB flushes before a checkpoint unless its write-ahead log is shorter than this. The new
-/// buffers must not be flushed.
+/// RocksDB flushes before a checkpoint unless its WAL is smaller than this. The new memtables must
+/// not be flushed.
 const NEVER_FLUSH: u64 = u64::MAX;
 
-/// The state after a certain commit, which is captured later.
+/// The state as of a given commit, to be captured later.
 pub(super) struct PinnedState {
     database: Arc<Database>,
     /// The directory for the captured files.
     target: PathBuf,
-    /// How many flushes and merges had failed when the state was pinned.
+    /// The number of failed flushes and compactions when the state was pinned.
     errors_before: u64,
     capture_state: Mutex<Capture>,
 }
@@ -54,8 +53,8 @@ enum Capture {
 }
 
 impl PinnedState {
-    /// Pins the current state. No commit may run at the same time. With `wait`, the buffers are
-    /// written on return.
+    /// Pins the current state. Must not run concurrently with a commit. With `wait`, blocks until
+    /// the memtables are flushed.
     pub(super) fn new(
         database: Arc<Database>,
         target: PathBuf,
@@ -71,12 +70,12 @@ impl PinnedState {
         })
     }
 
-    /// Captures the state, if that is not done yet.
+    /// Captures the state. Idempotent.
     pub(super) fn capture(&self) {
         drop(self.captured());
     }
 
-    /// Captures the state, if that is not done yet, and returns the directory with its files.
+    /// Captures the state if necessary, and returns the directory with its files.
     pub(super) fn take(&self) -> Result<Directory, StorageError> {
         match std::mem::replace(&mut *self.captured(), Capture::Taken) {
             Capture::Captured(directory) => Ok(directory),
@@ -88,7 +87,7 @@ impl PinnedState {
         }
     }
 
-    /// The result of the capture, which this call performs if that is not done yet.
+    /// Captures the state if necessary, and returns the result.
     fn captured(&self) -> MutexGuard<'_, Capture> {
         let mut capture_state = self.capture_state.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(*capture_state, Capture::Pending) {
@@ -159,7 +158,7 @@ impl Checkpoint for RocksCheckpoint {
     }
 }
 
-/// The files of a captured state, without RocksDB's write-ahead log, which is always empty.
+/// The files of a captured state, excluding the WAL, which is always empty.
 fn files_of(captured: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = directory::list(captured)?;
     names.retain(|name| !name.ends_with(".log"));

@@ -1,4 +1,4 @@
-//! One RocksDB database with its views, and the conversion of its errors.
+//! A RocksDB database, its views, and error conversion.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(super) struct Database {
     rocks: Rocks,
     pub(super) names: Arc<Vec<String>>,
     pub(super) setup: Setup,
-    /// Whether RocksDB may begin merges by itself. RocksDB calls them compactions.
+    /// Whether automatic compactions are enabled.
     pub(super) merges_allowed: Mutex<bool>,
     /// Declared after `rocks`, so that the database is closed before the directory is removed.
     directory: Directory,
@@ -63,8 +63,8 @@ impl Database {
         Ok(Database::new(rocks, Directory::new(directory), names, setup))
     }
 
-    /// Opens a database for reading only. Its files are opened when they are read, so the directory
-    /// must not be renamed until then.
+    /// Opens a database read-only. Files are opened lazily, so the directory must not be renamed
+    /// while the database is in use.
     pub(super) fn open_read_only(
         directory: Directory,
         names: &Arc<Vec<String>>,
@@ -105,7 +105,7 @@ impl Database {
         self.directory.path()
     }
 
-    /// The column family of a space.
+    /// The column family of a keyspace.
     pub(super) fn family(&self, space: Keyspace) -> Result<&ColumnFamily, StorageError> {
         let family =
             self.names.get(usize::from(space.0)).and_then(|name| self.rocks.cf_handle(name));
@@ -116,7 +116,8 @@ impl Database {
         })
     }
 
-    /// Performs all mutations atomically, in memory. Each is dropped as soon as it is copied.
+    /// Atomically writes a batch to the memtables. Each mutation is dropped as soon as it is
+    /// copied.
     pub(super) fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         let families: Vec<_> =
             (0..self.names.len()).map(|at| self.family(Keyspace(at as u8))).collect();
@@ -124,7 +125,7 @@ impl Database {
         for mutation in batch {
             let (Mutation::Put(space, ..) | Mutation::Delete(space, _)) = &mutation;
             let Some(Ok(family)) = families.get(usize::from(space.0)) else {
-                // This returns the error for an unknown space.
+                // This returns the error for an unknown keyspace.
                 self.family(*space)?;
                 continue;
             };
@@ -140,8 +141,8 @@ impl Database {
             .map_err(|error| failed("commit to", self.directory(), &error))
     }
 
-    /// Writes the buffers of all spaces to files, at the same point. With `wait`, they are durable
-    /// on return. Otherwise the writing has only begun.
+    /// Atomically flushes the memtables of all column families. With `wait`, they are durable on
+    /// return; otherwise the flush has only started.
     pub(super) fn flush(&self, wait: bool) -> Result<(), StorageError> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
@@ -151,13 +152,13 @@ impl Database {
             .map_err(|error| failed("flush", self.directory(), &error))
     }
 
-    /// Waits until RocksDB has no merge to do.
+    /// Waits until no compaction is pending.
     pub(super) fn wait_for_merges(&self) -> Result<(), StorageError> {
         let done = self.rocks.wait_for_compact(&WaitForCompactOptions::default());
         done.map_err(|error| failed("merge", self.directory(), &error))
     }
 
-    /// The value that a key would have after a crash now.
+    /// The value that a key would have if the node crashed now.
     pub(super) fn durable_get(
         &self,
         space: Keyspace,
@@ -170,22 +171,22 @@ impl Database {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// How many full buffers are not yet written to files.
+    /// The number of immutable memtables waiting to be flushed.
     pub(super) fn waiting_buffers(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.num-immutable-mem-table")
     }
 
-    /// How many flushes and merges have failed.
+    /// The number of failed flushes and compactions.
     pub(super) fn background_errors(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.background-errors")
     }
 
-    /// The size of the files and the buffers, in bytes.
+    /// The size of the SST files and the memtables, in bytes.
     pub(super) fn size_bytes(&self) -> Result<u64, StorageError> {
         Ok(self.sum("rocksdb.live-sst-files-size")? + self.buffered_bytes()?)
     }
 
-    /// The size of the buffers, in bytes.
+    /// The size of the memtables, in bytes.
     pub(super) fn buffered_bytes(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.cur-size-all-mem-tables")
     }
@@ -195,7 +196,7 @@ impl Database {
         self.families().map(|family| self.property_of(family, property)).sum()
     }
 
-    /// A property of one space.
+    /// A property of one column family.
     pub(super) fn property(&self, space: &str, property: &str) -> Result<u64, StorageError> {
         let family = self.rocks.cf_handle(space);
         family.map_or(Ok(0), |family| self.property_of(family, property))
@@ -209,12 +210,12 @@ impl Database {
         })
     }
 
-    /// All column families, with the default one.
+    /// All column families, including the default one.
     pub(super) fn families(&self) -> impl Iterator<Item = &ColumnFamily> {
         self.family_names().filter_map(|name| self.rocks.cf_handle(name))
     }
 
-    /// The names of all column families, with the default one.
+    /// The names of all column families, including the default one.
     pub(super) fn family_names(&self) -> impl Iterator<Item = &str> {
         let names = self.names.iter().map(String::as_str);
         let others =
@@ -227,7 +228,7 @@ fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
     names.iter().map(|name| ColumnFamilyDescriptor::new(name, setup.space(name))).collect()
 }
 
-/// Rejects a database that was written with other spaces.
+/// Rejects a database that was written with different keyspaces.
 pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), StorageError> {
     let mut found = Rocks::list_cf(&Options::default(), directory)
         .map_err(|error| failed_to_open(directory, &error))?;
@@ -260,8 +261,8 @@ self_cell!(
     }
 );
 
-/// A [`StateView`] of a database at one point. Until it is dropped, it keeps the database open, and
-/// keeps merges from removing what it shows.
+/// A point-in-time [`StateView`] of a database. Until it is dropped, it keeps the database open and
+/// prevents compactions from removing the values that it can see.
 pub(super) struct RocksView {
     snapshot: SnapshotCell,
 }
@@ -326,7 +327,7 @@ impl StateView for RocksView {
     }
 }
 
-/// Converts an error of an open database.
+/// Converts an error from an open database.
 pub(super) fn failed(
     operation: &'static str,
     directory: &Path,
@@ -338,7 +339,7 @@ pub(super) fn failed(
     }
 }
 
-/// Converts an error of opening a database that should exist. A missing file means damage here.
+/// Converts an error from opening a database that should exist, so a missing file is corruption.
 pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> StorageError {
     if error.kind() == ErrorKind::IOError && error.as_ref().contains("/LOCK: ") {
         return StorageError::Rejected {
@@ -354,7 +355,7 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
 }
 
-/// The error for a damaged database.
+/// Builds the error for a corrupt database.
 pub(super) fn corrupt(directory: &Path, what: &str) -> StorageError {
     StorageError::Corrupt {
         file: directory.display().to_string(),
@@ -365,7 +366,7 @@ pub(super) fn corrupt(directory: &Path, what: &str) -> StorageError {
     }
 }
 
-/// The error for an invalid call.
+/// Builds the error for an invalid call.
 pub(super) fn invalid_input(
     operation: &'static str,
     directory: &Path,
@@ -379,7 +380,7 @@ fn other(error: &rocksdb::Error) -> io::Error {
     io::Error::other(error.as_ref().to_owned())
 }
 
-/// The offset of the damage in the file, if the message has it.
+/// Extracts the offset of the corruption from a RocksDB error message, if it has one.
 fn offset_in(message: &str) -> Option<u64> {
     let (_, rest) = message.split_once(" offset ")?;
     rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()

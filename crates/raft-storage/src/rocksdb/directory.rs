@@ -1,4 +1,4 @@
-//! Directories within the directory of a store, and operations on their files.
+//! Subdirectories of a store's directory, and operations on their files.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -42,13 +42,13 @@ impl Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         if self.removed_on_drop.load(Ordering::Acquire) {
-            // If this fails, the next start removes it.
+            // On failure, the directory is removed at the next startup.
             let _ = fs::remove_dir_all(&self.path);
         }
     }
 }
 
-/// The names in a directory, sorted.
+/// Lists the names in a directory, sorted.
 pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
     let read = || -> io::Result<Vec<String>> {
         let mut names = Vec::new();
@@ -64,7 +64,7 @@ pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
     read().map_err(|error| failed("list", directory, error))
 }
 
-/// Moves a file into another directory. Copies it if that is on another file system.
+/// Moves a file to another directory, or copies it if that is on another file system.
 pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => copy(from, to),
@@ -72,7 +72,7 @@ pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Makes a hard link to a file, or a copy if the file system does not support links.
+/// Hard-links a file, or copies it if the file system does not support links.
 pub(super) fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::hard_link(from, to) {
         Err(error) if cannot_link(error.kind()) => copy(from, to),
@@ -80,13 +80,13 @@ pub(super) fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Makes the names in a directory durable.
+/// Fsyncs a directory.
 pub(super) fn sync(directory: &Path) -> Result<(), StorageError> {
     let synced = fs::File::open(directory).and_then(|directory| directory.sync_all());
     synced.map_err(|error| failed("sync", directory, error))
 }
 
-/// An error of the operating system about a path.
+/// Wraps an I/O error with the operation and the path.
 pub(super) fn failed(operation: &'static str, path: &Path, error: io::Error) -> StorageError {
     StorageError::io(operation, path.display().to_string(), error)
 }

@@ -1,4 +1,4 @@
-//! Creates a database from a snapshot, and reads a snapshot of RocksDB for a state in memory.
+//! Creates a database from a snapshot, and reads RocksDB snapshots for the in-memory store.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,18 +19,17 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// The number of records in a batch.
 const BATCH_RECORDS: usize = 1024;
 
-/// The size of the block cache while a whole database is read once, in bytes.
+/// The block cache size for a single scan of a whole database, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The file that every database has.
 const CURRENT: &str = "CURRENT";
 
-/// Creates a database from the files of a snapshot in a new directory. Everything is durable on return
-/// except the name of the directory.
+/// Creates a database in a new directory from a snapshot's files. On return, everything is durable
+/// except the directory's name.
 ///
-/// Every file is read, so that its checksum is verified. Files with the ending `.sst` never change,
-/// so they are linked. Other files are copied. The records of a state in memory are written to a
-/// new database.
+/// Every file is read to verify its checksum. SST files are immutable, so they are hard-linked;
+/// other files are copied. The records of a dump are written to a new database.
 pub(super) fn create_from_snapshot(
     snapshot: &mut dyn SnapshotSource,
     target: PathBuf,
@@ -43,7 +42,7 @@ pub(super) fn create_from_snapshot(
     let mut unfinished_file = None;
     while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
         if chunk.file == dump::FILE {
-            // Merge while the records are written. A later merge of all files together would need
+            // Compact while the records are written. Compacting all files at once later would need
             // space for the whole state.
             let setup = setup.with_merges();
             let database = Database::create(target.path().to_owned(), names, &setup)?;
@@ -80,7 +79,7 @@ pub(super) fn create_from_snapshot(
     Ok(target)
 }
 
-/// Reads all records of a database in the directory of a snapshot, and passes them to `take` in
+/// Reads all records of the database in a snapshot's directory, and passes them to `take` in
 /// batches.
 pub(crate) fn read_snapshot(
     directory: &Path,
@@ -107,8 +106,7 @@ pub(crate) fn read_snapshot(
     Ok(())
 }
 
-/// Writes the records of a dump (a snapshot of a state in memory) to a new database. They are
-/// durable on return.
+/// Durably writes the records of a dump (a snapshot of an in-memory state) to a new database.
 fn fill_from_dump(
     database: &Database,
     first: Chunk,
@@ -124,7 +122,7 @@ fn new_file(path: &Path) -> io::Result<File> {
     File::options().write(true).create_new(true).open(path)
 }
 
-/// The new path of a file of the snapshot.
+/// The destination path of a snapshot file.
 fn target_path(target: &Path, name: &str) -> Result<PathBuf, StorageError> {
     if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
         let what = format!("the snapshot names a file {name:?}");

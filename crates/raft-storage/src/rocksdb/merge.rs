@@ -1,14 +1,13 @@
-//! Merges of the files of a database: the disk space that they need, and merges on request.
+//! RocksDB compactions: the disk space that they need, and manual compaction.
 //!
-//! RocksDB calls a merge a compaction. This crate does not, because in Raft and in etcd that word
-//! has another meaning.
+//! Here, "compaction" always means merging SST files. It is unrelated to Raft log compaction.
 //!
-//! A merge frees the space of overwritten and deleted values. It writes new files before it removes
-//! the old ones, so it needs additional space for a while. RocksDB merges by itself only when there
-//! are writes. [`merge`] merges all keys on request, in ranges of about one file each, and can stop
-//! between two ranges. RocksDB chooses which files it merges for a range: whole files of the upper
-//! levels, and those that they overlap on the lower ones. So the space is checked for the largest
-//! possible merge.
+//! A compaction frees the space of overwritten and deleted values. It writes new files before it
+//! removes the old ones, so it temporarily needs extra space. RocksDB compacts automatically only
+//! while there are writes. [`compact`] manually compacts all keys, in ranges of about one SST file
+//! each, and can stop between ranges. RocksDB picks the input files for a range: whole files of the
+//! upper levels, and the files that they overlap in the lower ones. The space check therefore
+//! assumes the largest possible compaction.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -21,16 +20,16 @@ use super::directory;
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
-/// A range of keys of one space, both ends included. `None` is the first or the last key.
+/// An inclusive key range within one keyspace. `None` means unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct KeyRange {
     from: Option<Vec<u8>>,
     to: Option<Vec<u8>>,
 }
 
-/// Merges all files of all spaces, in steps. Before each step, `has_room` is called with the most
-/// bytes that the step needs on the disk. If it returns false, the merge stops. Returns whether
-/// everything was merged.
+/// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
+/// the disk space that the step needs, and the compaction stops if it returns false. Returns
+/// whether everything was compacted.
 pub(super) fn merge(
     database: &Database,
     has_room: &mut dyn FnMut(u64) -> bool,
@@ -38,23 +37,23 @@ pub(super) fn merge(
     if !has_room(database.buffered_bytes()?) {
         return Ok(false);
     }
-    // Recent deletions are only in the buffers.
+    // Recent tombstones are only in the memtables.
     database.flush(true)?;
     let errors_before = database.background_errors()?;
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
-    // Merge the last level too. It may still have deleted values that a view needed until now.
+    // Compact the bottommost level too. It may hold deleted values that a view needed until now.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     for name in database.names.iter() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
-            // The merge may also flush what was committed meanwhile.
+            // The compaction may also flush what has been committed since.
             let largest = database.largest_merge(name, &database.files()?)?;
             if !has_room(largest + database.buffered_bytes()?) {
                 return Ok(false);
             }
             database.rocks().compact_range_cf_opt(family, from, to, &options);
-            // The call does not return an error.
+            // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
                 let what = "its files could not be merged; RocksDB's journal, the file LOG \
                             beside, says why"
@@ -72,7 +71,7 @@ fn files_of(database: &Database, space: &str) -> Result<Vec<LiveFile>, StorageEr
     Ok(files)
 }
 
-/// All keys, split at the ends of the files of the last level.
+/// Splits the keyspace at the file boundaries of the bottommost level.
 fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
     let last = files.iter().map(|file| file.level).max().unwrap_or(0);
     let of_last = files.iter().filter(|file| file.level == last && last > 0);
@@ -90,9 +89,9 @@ fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
 }
 
 impl Database {
-    /// Lets RocksDB begin merges only if `free_bytes` are enough for the files that they write
-    /// before the old ones are removed. Returns how many bytes may still be written for merges and
-    /// flushes.
+    /// Enables automatic compactions only if `free_bytes` is enough for the files that they write
+    /// before the old ones are removed. Returns how many bytes compactions and flushes may still
+    /// write.
     pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         if free_bytes >= self.setup.ample_bytes() {
             return self.allow_merges(true).map(|()| 0);
@@ -103,15 +102,16 @@ impl Database {
             largest = largest.max(self.largest_merge(name, &files)?);
         }
         let largest = largest * self.setup.max_parallel_merges() + self.buffered_bytes()?;
-        // Running merges have already written a part of what they need.
+        // Running compactions have already written part of what they need.
         let written = self.temporary_bytes()?;
-        // Allow merges again only with some more space, since each change writes a file.
+        // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
         let margin = if *self.merges_allowed() { 0 } else { self.setup.buffer_bytes() };
         self.allow_merges(largest + margin <= free_bytes.saturating_add(written))?;
         Ok(largest.saturating_sub(written))
     }
 
-    /// The most bytes that one merge of a space writes before it removes a file.
+    /// An upper bound on what one compaction of a keyspace writes before it removes a file, in
+    /// bytes.
     pub(super) fn largest_merge(
         &self,
         space: &str,
@@ -122,13 +122,13 @@ impl Database {
         Ok(largest_merge_of(files, base, self.setup.merge_bytes()))
     }
 
-    /// The files of the current state.
+    /// The live SST files.
     pub(super) fn files(&self) -> Result<Vec<LiveFile>, StorageError> {
         let failed = |error| failed("list the files of", self.directory(), &error);
         self.rocks().live_files().map_err(failed)
     }
 
-    /// An estimate of the size of the files and the buffers without deleted values, in bytes.
+    /// Estimates the size of the SST files and memtables without deleted values, in bytes.
     pub(super) fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         let layout = || self.sum("rocksdb.current-super-version-number");
         let before = layout()?;
@@ -136,7 +136,7 @@ impl Database {
         if layout()? == before {
             return Ok(in_use);
         }
-        // A flush may have ended meanwhile. Its rows were then found in neither files nor buffers.
+        // A flush may have finished during the estimate, which then missed the flushed rows.
         self.estimate_bytes_in_use(row_counts)
     }
 
@@ -152,7 +152,7 @@ impl Database {
                     + self.property(name, "rocksdb.num-deletes-imm-mem-tables")?,
             };
             for file in files.iter().filter(|file| file.column_family_name == name) {
-                // After a start the number is not yet known for some files.
+                // After startup, the entry count of some files is not known yet.
                 match file.num_entries {
                     0 => in_use += file.size as u64,
                     entries => rows.add(file.size as u64, entries, file.num_deletions),
@@ -164,8 +164,8 @@ impl Database {
         Ok(in_use)
     }
 
-    /// The size of the files in the directory that are not, or no longer, part of the state: those
-    /// that are being written, and replaced ones that will be removed.
+    /// The size of the SST files in the directory that are not part of the state: those being
+    /// written, and obsolete ones awaiting removal.
     fn temporary_bytes(&self) -> Result<u64, StorageError> {
         let known = self.sum("rocksdb.total-sst-files-size")?;
         let mut found = 0;
@@ -200,8 +200,9 @@ impl Database {
     }
 }
 
-/// The most bytes that one merge of these files writes. The files of level 0 are merged into the
-/// level `base` together. Merges between the lower levels are limited to `bound`.
+/// An upper bound on what one compaction of these files writes, in bytes. All level 0 files are
+/// compacted into the level `base` together. Compactions between lower levels are limited to
+/// `bound`.
 fn largest_merge_of<'a>(files: impl Iterator<Item = &'a LiveFile>, base: u64, bound: u64) -> u64 {
     let (mut newest, mut at_base, mut older) = (0, 0, 0);
     for file in files {
@@ -216,11 +217,11 @@ fn largest_merge_of<'a>(files: impl Iterator<Item = &'a LiveFile>, base: u64, bo
     with_newest.max(older.min(bound))
 }
 
-/// The rows of one space. Some of them are deletions of older rows.
+/// The rows of one keyspace, some of which are tombstones.
 #[derive(Default)]
 struct RowCounts {
     bytes: u64,
-    /// The number of all rows, deletions included.
+    /// The number of rows, including tombstones.
     entries: u64,
     deletions: u64,
 }
@@ -232,16 +233,17 @@ impl RowCounts {
         self.deletions += deletions;
     }
 
-    /// An estimate. It assumes that each deletion makes one other row obsolete and needs no space
-    /// itself, and that all other rows have the same size.
+    /// Estimates the live bytes. Assumes that each tombstone takes no space and makes one other row
+    /// obsolete, and that all other rows have the same size.
     ///
-    /// A flush drops a row that was deleted in the same buffer, but keeps the deletion. That one
-    /// makes no further row obsolete. So `live` rows, which are known to exist, count in any case.
+    /// A flush drops a row that was deleted in the same memtable but keeps the tombstone, which
+    /// then makes no other row obsolete. So the `live` rows, which are known to exist, always
+    /// count.
     fn bytes_in_use(&self, live: u64) -> u64 {
         let written = self.entries.saturating_sub(self.deletions);
         let left = written.saturating_sub(self.deletions).max(live.min(written));
         match written {
-            // Even an empty buffer has a size.
+            // Even an empty memtable has a size.
             0 if self.entries == 0 => self.bytes,
             0 => 0,
             written => (u128::from(self.bytes) * u128::from(left) / u128::from(written)) as u64,

@@ -1,4 +1,4 @@
-//! The state on RocksDB. The module [`log`] can store the log on RocksDB too.
+//! A state store on RocksDB. The [`log`] module can keep the Raft log in RocksDB too.
 //!
 //! ```text
 //!   identity   lock
@@ -7,31 +7,30 @@
 //!   pin-0000000000000002/ a checkpoint that is not yet moved into a snapshot
 //! ```
 //!
-//! **No write-ahead log.** The Raft log has the same purpose: after a crash, the missing entries
-//! are applied again. A commit goes to buffers in memory. When one of them is full, or on a flush,
-//! the buffers of all spaces are written to files at the same point between two commits. So a crash
-//! leaves the exact state after some commit. [`StateStore::durable_get`] reads the files without
-//! the buffers.
+//! **No WAL.** The Raft log serves as the write-ahead log: after a crash, the missing entries are
+//! applied again. A commit goes to the memtables. When one of them fills up, or on a flush, the
+//! memtables of all column families are flushed atomically, between two commits. A crash therefore
+//! leaves the exact state after some commit. [`StateStore::durable_get`] reads the SST files and
+//! skips the memtables.
 //!
-//! **Views** are snapshots of RocksDB. They are cheap, and any thread can read them while commits
-//! continue. A view keeps its database open, even after an installation has replaced it. Then the
-//! directory is removed with the last view.
+//! **Views** are RocksDB snapshots. They are cheap, and any thread can read them while commits
+//! continue. A view keeps its database open even after an install has replaced it. The old
+//! directory is then removed when the last view is dropped.
 //!
-//! **Checkpoints** are hard links to the files, which are moved into the directory of the snapshot.
-//! The module `checkpoint` explains how a checkpoint keeps the state at one point while commits
-//! continue.
+//! **Checkpoints** are hard links to the SST files, which are moved into the snapshot's directory.
+//! The `checkpoint` module explains how a checkpoint pins the state while commits continue.
 //!
-//! **An installation** creates a second database from the files of the snapshot, opens it, and then
-//! replaces the file `current`. After a crash, either the old database is the state, or the new
-//! one, marked as being installed. If the snapshot was made by a state in
-//! [memory](crate::memory), its records are written to a new database.
+//! **An install** creates a second database from the snapshot's files, opens it, and then replaces
+//! the `current` file. A crash leaves either the old database as the state, or the new one marked
+//! as installing. If the snapshot came from an [in-memory](crate::memory) state, its records are
+//! written to a new database.
 //!
-//! **Merges** remove overwritten and deleted values from the files. RocksDB calls them compactions.
-//! It begins them by itself; [`StateStore::reclaim`] is a merge on request.
+//! **Compactions** remove overwritten and deleted values from the SST files. RocksDB starts them
+//! automatically; [`StateStore::reclaim`] runs a manual compaction.
 //!
-//! Damage is detected when the database is opened (missing files, wrong lengths) or when a block is
-//! read (checksums). Both give [`StorageError::Corrupt`]. After a failed write the store rejects
-//! all further writes.
+//! Corruption is detected when the database is opened (missing files, wrong lengths) or when a
+//! block is read (checksums). Both return [`StorageError::Corrupt`]. After a failed write, the
+//! store rejects all further writes.
 
 mod checkpoint;
 mod database;
@@ -67,23 +66,23 @@ pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig};
 pub use self::options::RocksOptions;
 
-/// The name prefixes of the directories of databases and of checkpoints.
+/// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";
 const CHECKPOINT: &str = "pin-";
 
-/// The most memory that a change needs in a buffer in addition to its key and value, in bytes.
+/// An upper bound on the memtable overhead of a mutation beyond its key and value, in bytes.
 const ROW_OVERHEAD: u64 = 64;
 
-/// What a state on RocksDB is opened with.
+/// The configuration of a [`RocksState`].
 #[derive(Clone, Debug)]
 pub struct RocksConfig {
     /// The node that the state belongs to.
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The id of a new directory is derived from it.
+    /// A fresh random number for each start, from which a new directory's id is derived.
     pub seed: u64,
-    /// Memory, files and threads.
+    /// Tuning options for memory, files and threads.
     pub options: RocksOptions,
 }
 
@@ -106,35 +105,36 @@ pub struct RocksState {
     setup: Setup,
     current: Mutex<Arc<Database>>,
     writer: Mutex<Writer>,
-    /// Held during a merge on request.
+    /// Held during a manual compaction.
     merge_lock: Mutex<()>,
     /// The number of the next directory.
     next_dir: AtomicU64,
     _lock: Box<dyn Lock>,
 }
 
-/// The state of the writer. One write runs at a time.
+/// The writer's state. Writes are serialized.
 struct Writer {
     failed: bool,
     pointer: Pointer,
     /// The last pinned state, if it still exists.
     pin: Weak<PinnedState>,
-    /// How much buffer memory the commits since the last pinned state need at most, in bytes.
+    /// An upper bound on the memtable memory used by commits since the last pin, in bytes.
     bytes_since_pin: u64,
-    /// Whether a merge on request is running. It may flush the buffers at any time, so a pinned
+    /// Whether a manual compaction is running. It may flush the memtables at any time, so a pinned
     /// state is captured immediately.
     is_merging: bool,
 }
 
 impl RocksState {
-    /// Opens the state in a directory, or creates it there, with one space per name. What a crash left
-    /// incomplete is removed.
+    /// Opens or creates the state in a directory, with one keyspace per name. Removes anything that
+    /// a crash left incomplete.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, has
-    /// another format, or was written with other spaces. [`StorageError::Corrupt`] if something is
-    /// missing or damaged. Otherwise if an I/O operation fails.
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster,
+    /// has an unsupported format, or was written with different keyspaces.
+    /// [`StorageError::Corrupt`] if data is missing or corrupt. [`StorageError::Io`] if an I/O
+    /// operation fails.
     pub fn open(
         directory: &Path,
         spaces: &[&str],
@@ -186,7 +186,7 @@ impl RocksState {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Locks the writer. After a failed write this is an error.
+    /// Locks the writer. Fails if an earlier write failed.
     fn writer(&self) -> Result<MutexGuard<'_, Writer>, StorageError> {
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         if writer.failed {
@@ -212,7 +212,7 @@ impl RocksState {
 }
 
 impl Writer {
-    /// Captures the pinned state, before something is written that is not part of it.
+    /// Captures the pinned state before later commits can be flushed.
     fn capture_pin(&mut self) {
         if let Some(pin) = std::mem::take(&mut self.pin).upgrade() {
             pin.capture();
@@ -310,12 +310,12 @@ impl StateStore for RocksState {
     }
 
     fn size_bytes(&self) -> u64 {
-        // Errors can be ignored: every database has the properties that this reads.
+        // This cannot fail: every database has the properties that it reads.
         self.database().size_bytes().unwrap_or(0)
     }
 
     fn snapshot_bytes(&self) -> u64 {
-        // The files of a snapshot are links to those of the state.
+        // A snapshot's files are hard links to the state's files.
         self.database().buffered_bytes().unwrap_or(0)
     }
 
@@ -328,7 +328,7 @@ impl StateStore for RocksState {
     }
 }
 
-/// Ends a merge on request when it is dropped, even if `has_room` panics.
+/// Clears `is_compacting` when dropped, even if `has_room` panics.
 struct MergeGuard<'a>(&'a Mutex<Writer>);
 
 impl Drop for MergeGuard<'_> {
@@ -337,8 +337,8 @@ impl Drop for MergeGuard<'_> {
     }
 }
 
-/// Creates a state in a directory without an identity, and returns its storage id. The identity is
-/// written last. What a crash leaves before that is removed by the next attempt.
+/// Creates a state in a directory that has no identity, and returns its storage id. The identity is
+/// written last, and the next attempt cleans up after a crash before that.
 fn create(
     files: &OsFiles,
     root: &Path,
@@ -367,8 +367,8 @@ fn database_dir(root: &Path, number: u64) -> PathBuf {
     root.join(format!("{DATABASE}{number:016x}"))
 }
 
-/// Removes all databases and checkpoints except the current one. A crash, or a view that was held
-/// for a long time, may have left them.
+/// Removes all checkpoints, and all databases except the current one. A crash or a long-lived view
+/// may have left them behind.
 fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
     let kept = format!("{DATABASE}{database:016x}");
     for name in directory::list(root)? {
@@ -385,7 +385,7 @@ fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The most memory that a batch needs in the buffers, in bytes.
+/// An upper bound on the memtable memory that a batch needs, in bytes.
 fn buffer_bytes_of(batch: &[Mutation]) -> u64 {
     let size = |mutation: &Mutation| match mutation {
         Mutation::Put(_, key, value) => key.len() + value.len(),

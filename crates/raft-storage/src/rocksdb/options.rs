@@ -1,29 +1,29 @@
-//! The options of RocksDB. What it calls a compaction is a merge here.
+//! RocksDB options.
 
 use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options};
 
 use crate::error::StorageError;
 
-/// The memory, files and threads of a [`RocksState`].
+/// Tuning options for the memory, files and threads of a [`RocksState`].
 ///
 /// [`RocksState`]: super::RocksState
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksOptions {
-    /// The size of the read cache for all spaces together, in bytes.
+    /// The size of the block cache that all keyspaces share, in bytes.
     pub block_cache_bytes: usize,
-    /// How many bytes of changes a space buffers in memory. When a buffer is full, those of all
-    /// spaces are written to files. If the disk is slow, up to four times as much is buffered.
+    /// The memtable size of each keyspace, in bytes. When one memtable is full, all keyspaces are
+    /// flushed. If the disk is slow, up to four times as much is buffered.
     pub write_buffer_bytes: usize,
-    /// Threads that flush and merge, at least 2.
+    /// The number of flush and compaction threads, at least 2.
     pub background_jobs: u32,
-    /// How many files are kept open.
+    /// The maximum number of open files.
     pub max_open_files: u32,
-    /// The spaces with many lookups of single keys. A Bloom filter avoids most reads of files that
-    /// do not have the key. Unknown names are ignored.
+    /// The keyspaces with many point lookups. A Bloom filter skips most SST files that do not
+    /// contain the key. Unknown names are ignored.
     pub bloom_filter_keyspaces: Vec<String>,
-    /// Whether RocksDB begins no merge until
-    /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough space.
-    /// Otherwise the first merge after a start could fill a disk that is almost full.
+    /// Whether automatic compactions are disabled until
+    /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
+    /// space. Otherwise the first compaction after startup could fill a nearly full disk.
     pub compactions_wait_for_space: bool,
 }
 
@@ -40,33 +40,33 @@ impl Default for RocksOptions {
     }
 }
 
-/// Bits of a Bloom filter per key. With 10 bits, one lookup in a hundred reads a file for nothing.
+/// Bloom filter bits per key. Ten bits give a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
 
-/// How many buffers a space can have, with the one that is being filled. A checkpoint needs one
-/// more, and commits must not wait for it.
+/// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
+/// extra one, which must not stall commits.
 const WRITE_BUFFERS: i32 = 4;
 
-/// The size of the first level below the newest files, and of one merge between the levels below,
-/// both in buffers. So the space that a merge needs is proportional to the size of a buffer.
+/// The size of the base level, and the limit on one compaction between lower levels, both in
+/// memtables. The space that a compaction needs is thus proportional to the memtable size.
 const LEVEL_BUFFERS: u64 = 4;
 const MERGE_BUFFERS: u64 = 12;
 
-/// The space, in buffers, that is enough for any merge. RocksDB stops commits when there are 36
-/// files on level 0, each as large as a buffer.
+/// The space that is enough for any compaction, in memtables. RocksDB stalls writes at 36 files in
+/// level 0, each the size of a memtable.
 const AMPLE_BUFFERS: u64 = 64;
 
-/// Files are synced in steps of this size while they are written, in bytes. One large sync would
-/// delay the small syncs of the log.
+/// Files are synced incrementally while they are written, in steps of this many bytes. One large
+/// fsync would delay the log's small ones.
 const BYTES_PER_SYNC: u64 = 1024 * 1024;
 
-/// The size at which the list of files is written anew, in bytes. Each checkpoint copies it.
+/// The size at which the `MANIFEST` is rewritten, in bytes. Each checkpoint copies it.
 const MANIFEST_BYTES: usize = 16 * 1024 * 1024;
 
-/// How many files of a read-only database are kept open.
+/// The maximum number of open files for a read-only database.
 const READ_ONLY_FILES: i32 = 64;
 
-/// The number and size of RocksDB's info logs, the files `LOG`.
+/// The number and size of RocksDB's info logs (the `LOG` files).
 const INFO_LOG_FILES: usize = 2;
 const INFO_LOG_BYTES: usize = 1024 * 1024;
 
@@ -83,40 +83,40 @@ impl Setup {
         Setup { options, cache }
     }
 
-    /// The same setup, but merges do not wait for space.
+    /// The same setup, except that compactions do not wait for space.
     pub(super) fn with_merges(&self) -> Setup {
         let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
         Setup { options, cache: self.cache.clone() }
     }
 
-    /// How many bytes can be committed to a space before RocksDB may flush its buffer. It is half
-    /// of the buffer, since rows take additional memory.
+    /// How many bytes can be committed to a keyspace before RocksDB may flush its memtable: half
+    /// the memtable size, to allow for per-row overhead.
     pub(super) fn bytes_before_flush(&self) -> u64 {
         self.buffer_bytes() / 2
     }
 
-    /// The size of a write buffer, in bytes.
+    /// The size of a memtable, in bytes.
     pub(super) fn buffer_bytes(&self) -> u64 {
         self.options.write_buffer_bytes as u64
     }
 
-    /// Whether RocksDB may begin merges in a database that was just opened.
+    /// Whether automatic compactions are enabled when a database is opened.
     pub(super) fn merges_at_start(&self) -> bool {
         !self.options.compactions_wait_for_space
     }
 
-    /// The most bytes that one merge between two lower levels writes. The last file may exceed
-    /// this.
+    /// The limit on what one compaction between two lower levels writes, in bytes. Its last file
+    /// may exceed the limit.
     pub(super) fn merge_bytes(&self) -> u64 {
         MERGE_BUFFERS * self.buffer_bytes()
     }
 
-    /// The free space that is enough for any merges, in bytes.
+    /// The free space that is enough for any concurrent compactions, in bytes.
     pub(super) fn ample_bytes(&self) -> u64 {
         AMPLE_BUFFERS * self.buffer_bytes() * self.max_parallel_merges()
     }
 
-    /// How many merges RocksDB runs at the same time, at most.
+    /// The maximum number of concurrent compactions.
     pub(super) fn max_parallel_merges(&self) -> u64 {
         let jobs = u64::from(self.background_jobs());
         jobs - (jobs / 4).max(1)
@@ -139,15 +139,15 @@ impl Setup {
         Ok(options)
     }
 
-    /// The options of a read-only database. It keeps few files open, whatever the size of the
-    /// state, because a process has a limited number of file descriptors.
+    /// The options of a read-only database. It keeps at most 64 files open however large the state
+    /// is, because file descriptors are limited.
     pub(super) fn read_only(&self) -> Result<Options, StorageError> {
         let mut options = base_options()?;
         options.set_max_open_files(READ_ONLY_FILES);
         Ok(options)
     }
 
-    /// The options of one space.
+    /// The options of a column family.
     pub(super) fn space(&self, name: &str) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
@@ -172,7 +172,7 @@ impl Setup {
 
 /// The options that all databases share.
 pub(super) fn base_options() -> Result<Options, StorageError> {
-    // Closing a database must not write, since an error could not be returned.
+    // Closing a database must not write, because there is no way to report an error.
     let mut options = Options::default()
         .get_options_from_string("avoid_flush_during_shutdown=true")
         .map_err(|error| {

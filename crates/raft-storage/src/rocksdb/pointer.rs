@@ -1,6 +1,6 @@
-//! The file `current`, which names the RocksDB database that holds the state machine's data.
+//! The `current` file, which names the RocksDB database that holds the state machine's data.
 //!
-//! It has 28 bytes, all numbers little-endian:
+//! It is 28 bytes long. All integers are little-endian:
 //!
 //! ```text
 //!    0  magic       8 bytes  "BALSACUR"
@@ -10,8 +10,8 @@
 //!   24  checksum    u32      CRC-32C of all bytes before it
 //! ```
 //!
-//! The file is replaced atomically by a rename. After a crash it has either the old or the new
-//! content.
+//! The file is replaced atomically by a rename, so a crash leaves either the old or the new
+//! contents.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -32,7 +32,7 @@ const MAGIC: &[u8; 8] = b"BALSACUR";
 const FORMAT: u32 = 1;
 const LENGTH: usize = 28;
 
-/// The content of the file.
+/// The contents of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pointer {
     /// The number of the database.
@@ -42,7 +42,7 @@ pub(super) struct Pointer {
 }
 
 impl Pointer {
-    /// Reads the file. `None` if it does not exist.
+    /// Reads the file. Returns `None` if it does not exist.
     pub(super) fn read(files: &dyn Files) -> Result<Option<Pointer>, StorageError> {
         let failed = |error| StorageError::io("read", files.describe(POINTER), error);
         let file = match files.open(POINTER) {
@@ -57,7 +57,7 @@ impl Pointer {
         decode(&bytes).map(Some).map_err(corrupt)
     }
 
-    /// Replaces the file. It is durable on return.
+    /// Durably replaces the file.
     pub(super) fn write(&self, files: &dyn Files) -> Result<(), StorageError> {
         replace_file(files, POINTER, POINTER_TEMPORARY, &self.encode())
     }

@@ -1,9 +1,9 @@
-//! A frame: one group of writes on the disk.
+//! Frames: the on-disk encoding of a group of writes.
 //!
 //! An idle marker is a frame without writes. It is written after the last frame when there is
 //! nothing else to write, and proves that the last frame was synced.
 //!
-//! All numbers are little-endian. The first column shows offsets in bytes:
+//! All integers are little-endian. The first column is the byte offset:
 //!
 //! ```text
 //!    0  magic       4 bytes  "BFRM", or "BIDL" for an idle marker
@@ -18,10 +18,10 @@
 //!       zeros, up to the next multiple of 512
 //! ```
 //!
-//! Frames begin at multiples of 512. So one damaged sector destroys only one frame. The next frame
-//! stays intact, and proves that the damaged one was synced.
+//! Frames start at multiples of 512 bytes, so a bad sector destroys only one frame. The next frame
+//! stays intact and proves that the corrupt one was synced.
 //!
-//! The payload holds the writes of the group, one after the other:
+//! The payload is the concatenation of the group's writes:
 //!
 //! ```text
 //!   hard state   1  term u64, has-vote u8, vote u64
@@ -33,11 +33,10 @@
 //!   reset    4  meta
 //! ```
 //!
-//! The module `encoding` describes the encodings of `request` (a [`RequestId`]) and `meta` (a
-//! [`SnapshotMeta`]).
+//! See the `encoding` module for `request` (a [`RequestId`]) and `meta` (a [`SnapshotMeta`]).
 //!
-//! A group is one frame, unless it is very large. Then it becomes several frames, each synced
-//! before the next, so that the length of a frame and the memory for it are bounded.
+//! A very large group is split into several frames, each synced before the next. This bounds the
+//! length of a frame and the memory that it needs.
 
 use std::io;
 
@@ -50,7 +49,7 @@ use super::segment::BufferedFile;
 use crate::encoding::{Reader, put_hard_state, put_meta, put_request};
 use crate::log_store::LogWrite;
 
-/// Frames begin at multiples of this: the smallest unit that a disk writes, in bytes.
+/// The alignment of frames: the smallest unit that a disk writes, in bytes.
 pub(super) const SECTOR: u64 = 512;
 
 const FRAME: &[u8; 4] = b"BFRM";
@@ -84,7 +83,7 @@ pub(super) struct FrameHeader {
     pub(super) previous: u32,
 }
 
-/// What is read at an offset at which a frame may begin.
+/// What was found at an offset where a frame may start.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Slot {
     /// A complete frame.
@@ -93,7 +92,7 @@ pub(super) enum Slot {
     Marker(FrameHeader),
     /// A sector of zeros, or the end of the segment.
     Empty,
-    /// Damaged data, or a frame of another segment. The text says what is wrong.
+    /// Corrupt data or a frame of another segment, with a description.
     Bad(&'static str),
 }
 
@@ -112,7 +111,7 @@ pub(super) fn padded_length(payload: usize) -> u64 {
     ((HEADER + payload + TRAILER) as u64).next_multiple_of(SECTOR)
 }
 
-/// Begins a frame in a buffer. The caller appends the payload, and [`finish`] completes the frame.
+/// Starts a frame in `out`. The caller appends the payload and then calls [`finish`].
 pub(super) fn begin(out: &mut Vec<u8>) {
     out.clear();
     out.resize(HEADER, 0);
@@ -128,7 +127,7 @@ pub(super) fn finish(out: &mut Vec<u8>, header: &FrameHeader) -> u32 {
     complete(out, FRAME, header)
 }
 
-/// A complete idle marker.
+/// Encodes an idle marker.
 pub(super) fn marker(header: &FrameHeader) -> Vec<u8> {
     let mut out = Vec::new();
     begin(&mut out);
@@ -136,7 +135,7 @@ pub(super) fn marker(header: &FrameHeader) -> Vec<u8> {
     out
 }
 
-/// Reads what is at an offset of a segment.
+/// Reads the slot at `offset` of a segment.
 pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Result<Slot> {
     let left = file.length().saturating_sub(offset);
     if left < SECTOR {
@@ -265,7 +264,7 @@ fn push_part<'a>(frames: &mut [Vec<WritePart<'a>>], part: WritePart<'a>) {
     }
 }
 
-/// How many entries, from the first one on, fit into this many bytes.
+/// How many leading entries fit in `bytes`.
 fn count_fitting(entries: &[Entry], mut bytes: usize) -> usize {
     let fits = |entry: &&Entry| match bytes.checked_sub(entry_bytes(entry)) {
         Some(left) => {
@@ -335,7 +334,7 @@ fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_HEADER_BYTES + request + entry.payload.len()
 }
 
-/// Decodes all writes of a payload. The error says what is wrong.
+/// Decodes all writes in a payload.
 pub(super) fn decode_payload(payload: &[u8]) -> Result<Vec<DecodedWrite<'_>>, &'static str> {
     let mut reader = Reader { rest: payload };
     let mut writes = Vec::new();

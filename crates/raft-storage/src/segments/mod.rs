@@ -1,8 +1,8 @@
-//! The log on plain files.
+//! A write-ahead log in segment files.
 //!
-//! The log is a sequence of segments: files of a fixed length, whose space is allocated in advance.
-//! A group of writes is one frame and one sync. The next frame is written only when the previous
-//! one is durable.
+//! The log is a sequence of segments, which are preallocated files of a fixed length. Each group of
+//! writes becomes one frame and costs one fsync. A frame is written only after the previous one is
+//! durable.
 //!
 //! ```text
 //!   identity   lock   progress
@@ -10,29 +10,30 @@
 //!   000000000000032d-90c4….log   [header][frame 813][frame 814][marker]000000
 //! ```
 //!
-//! **Incomplete writes.** After each sync, the number of the frame is written to `progress`. When
+//! **Torn writes.** After each fsync, the frame's sequence number is written to `progress`. When
 //! there is nothing to write, [`LogStore::idle`] writes a marker after the last frame, which the
 //! next frame overwrites.
 //!
-//! A start cuts off the last frame if it is incomplete and nothing shows that it was synced. A
-//! later frame, marker or segment would show it, and so would its number in `progress`. All other
-//! damage is rejected, with an error that names the file, the byte and the affected entry.
+//! Recovery truncates the last frame if it is incomplete and there is no evidence that it was
+//! synced. The evidence is a later frame, marker or segment, or the frame's number in `progress`.
+//! Any other corruption fails recovery with an error that names the file, the byte offset and the
+//! affected entry.
 //!
-//! Neither the marker nor `progress` is synced. So in one case a start cuts off a frame that was
-//! synced: the power fails before the system has written either of them, and the last frame is
-//! damaged on the disk as well.
+//! Neither the marker nor `progress` is synced, so there is one case in which recovery truncates a
+//! synced frame: power fails before the kernel has written either of them back, and the last frame
+//! is also corrupted on disk.
 //!
-//! **Why this is safe.** Each frame begins at a sector boundary, and `progress` is another file. So
-//! one damaged block does not destroy both a frame and the proof that it was synced. Frames are
-//! chained by number and checksum. Segment ids are random, so the payload of an entry cannot look
-//! like a frame. Space is never reused: there are zeros after the end, and a start that cuts
-//! something off writes zeros there before the first append.
+//! **Why this is safe.** Each frame starts at a sector boundary, and `progress` is a separate file,
+//! so one bad block cannot destroy both a frame and the evidence that it was synced. Frames are
+//! chained by sequence number and checksum. Segment ids are random, so an entry's payload cannot be
+//! mistaken for a frame. Space is never reused: the tail is followed by zeros, and recovery zeroes
+//! whatever it truncates before the first append.
 //!
-//! **Removing segments.** The header of a segment repeats the hard state (the term and the vote) and
-//! the base of the log (the position before its first entry). So a segment is removed as soon as it
-//! has no entry of the log, the oldest one first. Each removal is synced before the next. The space
-//! is freed gradually ([`Files::remove_gradually`]), since freeing much in one step would delay the
-//! syncs of the log.
+//! **Removing segments.** Each segment header repeats the hard state and the base of the log (the
+//! position before its first entry), so a segment can be removed as soon as it holds no live entry.
+//! Segments are removed oldest first, and each removal is synced before the next. Their space is
+//! freed gradually ([`Files::remove_gradually`]), because freeing a lot at once would delay the
+//! log's fsyncs.
 //!
 //! After a failed write the store rejects all further writes. Golden bytes in the tests pin the
 //! format, and `docs/storage-format.md` describes it.
@@ -63,22 +64,21 @@ use crate::files::{Files, Lock};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::random::Random;
 
-/// The number of the first frame of a log.
+/// The sequence number of a log's first frame.
 const FIRST_SEQ: u64 = 1;
 
-/// What a log on segments is opened with.
+/// The configuration of a [`SegmentLog`].
 #[derive(Clone, Debug)]
 pub struct SegmentsConfig {
     /// The node that the log belongs to.
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The ids of the directory and of the segments are derived
-    /// from it.
+    /// A fresh random number for each start, from which the directory and segment ids are derived.
     pub seed: u64,
     /// The length of a segment, in bytes. A segment is longer if a single group needs it.
     pub segment_bytes: u64,
-    /// The position after which a new log begins. An existing log ignores it.
+    /// The position after which a new log starts. Ignored for an existing log.
     pub bootstrap: SnapshotMeta,
 }
 
@@ -93,7 +93,7 @@ impl SegmentsConfig {
     }
 }
 
-/// A [`LogStore`] on plain files; see the [module](self).
+/// A [`LogStore`] in segment files; see the [module](self).
 pub struct SegmentLog {
     files: Arc<dyn Files>,
     _lock: Box<dyn Lock>,
@@ -104,30 +104,31 @@ pub struct SegmentLog {
     hard_state: HardState,
     log: LogSummary,
     index: SharedIndex,
-    /// All segments, in order. The last one is written to.
+    /// All segments, in order. The last one is the active segment.
     segments: Vec<SegmentFile>,
     /// The offset of the next frame in the last segment.
     end: u64,
-    /// Number and checksum that link the next frame to the last one.
+    /// The sequence number and checksum that link the next frame to the last one.
     chain: Chain,
     /// Whether there is an idle marker at the end.
     has_marker: bool,
     progress: ProgressFile,
-    /// The commit index, to be written with the next progress.
+    /// The commit index to record in the next update of `progress`.
     committed: Index,
     failed: bool,
     buffer: Vec<u8>,
 }
 
 impl SegmentLog {
-    /// Opens the log in a directory, or creates it there. An incomplete last group is cut off if
-    /// nothing shows that it was synced. What is found is durable on return.
+    /// Opens or creates the log in a directory. A torn last group is truncated unless there is
+    /// evidence that it was synced. The recovered state is durable on return.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, or
-    /// has another format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if data that
-    /// may have been synced is missing or damaged. Otherwise if an I/O operation fails.
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster,
+    /// or has an unsupported format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if
+    /// data that may have been synced is missing or corrupt. [`StorageError::Io`] if an I/O
+    /// operation fails.
     pub fn open(files: Arc<dyn Files>, config: SegmentsConfig) -> Result<SegmentLog, StorageError> {
         let lock = directory::lock(&*files)?;
         let mut random = Random::new(config.seed);
@@ -267,7 +268,7 @@ impl SegmentLog {
         FrameHeader { segment, seq: durable, durable, previous: self.chain.previous }
     }
 
-    /// Updates the summary of the log, or rejects a write that does not fit.
+    /// Applies a write to the log summary, or rejects it as invalid.
     fn perform(&mut self, part: &WritePart<'_>) -> Result<(), StorageError> {
         match part {
             WritePart::HardState(hard_state) => self.hard_state = **hard_state,
@@ -312,7 +313,7 @@ impl SegmentLog {
         }
     }
 
-    /// Begins a segment with space for a frame of this length. It is durable on return.
+    /// Durably creates a new active segment with room for a frame of `frame_length` bytes.
     fn begin_segment(&mut self, frame_length: u64) -> Result<(), StorageError> {
         let base = self.log.base().index;
         let mut header = SegmentHeader {
@@ -335,8 +336,8 @@ impl SegmentLog {
         Ok(())
     }
 
-    /// Removes the segments before the first one that has an entry of the log. Each removal is made
-    /// durable before the next, so that a crash never leaves a gap.
+    /// Removes the segments before the first one that holds a live entry. Each removal is synced
+    /// before the next, so that a crash never leaves a gap.
     fn remove_unused_segments(&mut self) -> Result<(), StorageError> {
         let active = self.active().name.first_seq;
         let oldest = self.index.lock().oldest_segment().unwrap_or(active);
@@ -393,8 +394,8 @@ impl LogStore for SegmentLog {
     }
 }
 
-/// Creates a log in a directory without an identity, and returns its storage id. The identity is
-/// written last. What a crash leaves before that is removed by the next attempt.
+/// Creates a log in a directory that has no identity, and returns its storage id. The identity is
+/// written last, and the next attempt cleans up after a crash before that.
 fn create_dir(
     files: &dyn Files,
     config: &SegmentsConfig,
@@ -426,7 +427,7 @@ fn create_dir(
     Ok(storage_id)
 }
 
-/// Creates a segment with its header. It is durable on return.
+/// Durably creates a segment with its header.
 fn create_segment(files: &dyn Files, header: &SegmentHeader) -> Result<SegmentFile, StorageError> {
     let name = header.name.file_name();
     let path = files.describe(&name);

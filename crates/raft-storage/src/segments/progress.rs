@@ -1,16 +1,16 @@
-//! The file `progress`: how far the log is known to be synced and committed.
+//! The `progress` file, which records how far the log is known to be synced and committed.
 //!
 //! ```text
 //!   synced u64   committed u64   checksum u32
 //! ```
 //!
-//! `synced` is the number of a frame, `committed` an index. The checksum is the CRC-32C of the
-//! storage id of the directory and these two numbers. All numbers are little-endian. The file is
-//! written after the sync that it records, and is never synced itself. So after a crash it may have
-//! an older content, which is still true. If its checksum does not match, it is ignored.
+//! `synced` is a frame's sequence number, and `committed` is a log index. The checksum is the
+//! CRC-32C of the directory's storage id and these two numbers. All integers are little-endian. The
+//! file is written after the fsync that it records, and is never synced itself. After a crash it
+//! may be stale, but it is still a valid lower bound. It is ignored if its checksum does not match.
 //!
-//! The file is separate from the segments, so that damage to the end of the log does not destroy
-//! the proof that the end existed.
+//! The file is separate from the segments, so that corruption of the log's tail cannot also destroy
+//! the evidence that the tail existed.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use crate::files::{File, Files};
 const FILE_NAME: &str = "progress";
 const LENGTH: usize = 20;
 
-/// The file, with its content.
+/// The open file and its contents.
 pub(super) struct ProgressFile {
     file: Option<Arc<dyn File>>,
     storage_id: u64,
     current: Progress,
 }
 
-/// How far the log is synced and committed, at least.
+/// Lower bounds on how far the log is synced and committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     /// All frames up to this number are synced.
@@ -40,7 +40,7 @@ pub(super) struct Progress {
 }
 
 impl ProgressFile {
-    /// Opens the file of a directory, if it exists. A damaged or incomplete file counts as empty.
+    /// Opens the file if it exists. A corrupt or incomplete file is treated as empty.
     ///
     /// # Errors
     ///
@@ -64,7 +64,7 @@ impl ProgressFile {
         self.current
     }
 
-    /// Records progress. Lower values change nothing.
+    /// Records progress. Neither value ever decreases.
     pub(super) fn raise(&mut self, files: &dyn Files, later: Progress) -> Result<(), StorageError> {
         let synced = self.current.synced.max(later.synced);
         let committed = self.current.committed.max(later.committed);

@@ -1,4 +1,4 @@
-//! Reads entries of the log while it is written to, with a sparse index of their locations.
+//! Reads log entries concurrently with writes, using a sparse index of their locations.
 //!
 //! ```text
 //!   spans   first 41            first 57       first 60 (replaces the old 60 to 63)
@@ -7,9 +7,9 @@
 //!           each span ends where the next begins, or at the last entry of the log
 //! ```
 //!
-//! Within a span, each append continues the previous one. A new span begins with each segment, with
-//! each append that replaces entries, and otherwise every [`SPAN_BYTES`]. So a read skips at most
-//! that many bytes, and the index stays small.
+//! Within a span, each append continues the previous one. A new span starts with each segment, with
+//! each append that replaces entries, and otherwise every [`SPAN_BYTES`]. A read therefore skips at
+//! most that many bytes, and the index stays small.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ use crate::log_store::LogReader;
 /// How many bytes are read at a time.
 const BUFFER_BYTES: u64 = 128 * 1024;
 
-/// The index, shared by the writer and the readers. It contains only what is durable.
+/// The index, shared by the writer and the readers. It covers only durable entries.
 #[derive(Clone, Default)]
 pub(super) struct SharedIndex {
     index: Arc<Mutex<LogIndex>>,
@@ -51,8 +51,8 @@ impl LogReader for SharedIndex {
             let next = if wants_more { self.lock().locate(collector.next) } else { None };
             match next {
                 Some(next) if next.span.first == collector.next => located = next,
-                // The end, or the next entries were replaced during this read. The entries so
-                // far are a valid answer.
+                // The log ends here, or the following entries were replaced during this read. The
+                // entries so far are a valid result.
                 _ => return Ok(collector.entries),
             }
         }
@@ -86,7 +86,7 @@ impl Collector {
     }
 }
 
-/// Reads the entries of a span. True if the span ended and more entries are wanted.
+/// Reads the entries of a span. Returns true if the span ended and more entries are wanted.
 fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, StorageError> {
     let segment = &located.segment;
     let failed = |error| StorageError::io("read", segment.path.clone(), error);
@@ -120,14 +120,14 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
     }
 }
 
-/// How many bytes of the log a span covers at least, unless a replacement or the end of a segment
+/// The minimum number of bytes that a span covers, unless a replacement or the end of a segment
 /// cuts it short.
 const SPAN_BYTES: u64 = 64 * 1024;
 
 /// The location of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Location {
-    /// The number of the first frame of the segment.
+    /// The sequence number of the segment's first frame.
     pub(super) segment: u64,
     /// The offset of the frame in the segment.
     pub(super) offset: u64,
@@ -150,7 +150,7 @@ pub(super) struct LocatedSpan {
     pub(super) segment: SegmentFile,
 }
 
-/// Finds the frames of an entry: all spans of the log, and the segments that contain them.
+/// Maps entries to frames: all spans of the log, and the segments that contain them.
 #[derive(Clone, Default)]
 pub(super) struct LogIndex {
     /// The index before the first entry that can be read.
@@ -165,13 +165,12 @@ impl LogIndex {
         self.segments.insert(segment.name.first_seq, segment);
     }
 
-    /// Removes older segments. Reads that already use them can continue.
+    /// Forgets older segments. Reads that are in flight can still use them.
     pub(super) fn remove_segments_before(&mut self, first_seq: u64) {
         self.segments = self.segments.split_off(&first_seq);
     }
 
-    /// Adds an append of the entries from `first` to `last`. They continue the log or replace its
-    /// end.
+    /// Records an append of the entries `first..=last`, which extend the log or replace its tail.
     pub(super) fn append(&mut self, first: Index, last: Index, location: Location) {
         while self.spans.back().is_some_and(|span| span.first >= first) {
             self.spans.pop_back();
@@ -205,12 +204,12 @@ impl LogIndex {
         self.spans.clear();
     }
 
-    /// The oldest segment that has an entry of the log.
+    /// The oldest segment that holds a live entry.
     pub(super) fn oldest_segment(&self) -> Option<u64> {
         self.spans.front().map(|span| span.location.segment)
     }
 
-    /// The span of an entry. `None` if the entry is purged or beyond the end.
+    /// The span that contains an entry, or `None` if the entry is purged or beyond the end.
     pub(super) fn locate(&self, index: Index) -> Option<LocatedSpan> {
         if index <= self.base || index > self.last {
             return None;

@@ -1,13 +1,13 @@
-//! Reads the segments when the log is opened, and repairs its end.
+//! Recovery: reads the segments when the log is opened, and repairs the tail.
 //!
-//! A frame is written only after the previous one was synced. So only the very last frame can be
-//! incomplete. It is cut off if nothing shows that it was synced: no later frame or marker, no
-//! later segment (which is created only after that sync), and no record of the sync in the file
-//! [`progress`](super::progress). All other damage is rejected, since the missing data may have been
-//! acknowledged.
+//! A frame is written only after the previous one was synced, so only the very last frame can be
+//! torn. It is truncated unless there is evidence that it was synced: a later frame or marker, a
+//! later segment (which is created only after that fsync), or a record in the
+//! [`progress`](super::progress) file. Any other corruption fails recovery, because the missing
+//! data may have been acknowledged.
 //!
-//! An idle marker is a frame without writes. It is written when there is nothing to do, and shows
-//! that the last frame was synced.
+//! An idle marker is a frame without writes. It is written when the log is idle, and proves that
+//! the last frame was synced.
 //!
 //! ```text
 //!   [frame 1][frame 2][fra▒▒▒▒]000000      cut off: frame 3 was never acknowledged
@@ -16,9 +16,9 @@
 //!   [frame 1][frame 2][▒▒▒▒▒▒]0000000      complete: the marker, or frame 3, is cut off
 //! ```
 //!
-//! The last frame is written again and synced before the log is used. The previous process may have
-//! been killed between write and sync. Or its sync failed: then the system may show data that is
-//! not on the disk, and a sync alone would not write it.
+//! The last frame is rewritten and synced before the log is used. The previous process may have
+//! been killed between the write and the fsync. Or its fsync may have failed, in which case the
+//! page cache can hold data that is not on disk and that another fsync alone would not write.
 
 use bytes::Bytes;
 use raft_core::{
@@ -35,27 +35,27 @@ use crate::files::Files;
 /// How many zeros are written at a time, in bytes.
 const ZEROS: usize = 256 * 1024;
 
-/// The log that was found. It is durable.
+/// The recovered log, which is durable.
 pub(super) struct Recovered {
     pub(super) hard_state: HardState,
     pub(super) log: LogSummary,
     pub(super) index: LogIndex,
-    /// All segments, in order. The last one is written to.
+    /// All segments, in order. The last one is the active segment.
     pub(super) segments: Vec<SegmentFile>,
     /// The offset of the next frame in the last segment.
     pub(super) end: u64,
-    /// Number and checksum that link the next frame to the last one.
+    /// The sequence number and checksum that link the next frame to the last one.
     pub(super) chain: Chain,
     /// Whether there is an idle marker at the end.
     pub(super) has_marker: bool,
     pub(super) cut_off_bytes: u64,
 }
 
-/// Reads all segments, cuts off an end that was never synced, and makes the rest durable. Nothing
-/// is changed before everything was checked.
+/// Reads all segments, truncates a tail that was never synced, and makes the rest durable. Nothing
+/// is modified until everything has been checked.
 ///
-/// `storage_id` is the id that the headers of all segments must have. `synced` is the number of a
-/// frame that is known to be synced, with all frames before it. It is 0 if none is known.
+/// Every segment header must carry `storage_id`. All frames up to the sequence number `synced` are
+/// known to be synced; it is 0 if none are.
 pub(super) fn recover(
     files: &dyn Files,
     storage_id: u64,
@@ -111,7 +111,7 @@ pub(super) fn recover(
     Ok(Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes })
 }
 
-/// The segments of a directory, in order.
+/// Lists the segments in a directory, in order.
 pub(super) fn list(files: &dyn Files) -> Result<Vec<SegmentName>, StorageError> {
     let names =
         files.list("").map_err(|error| StorageError::io("list", files.describe(""), error))?;
@@ -163,8 +163,8 @@ fn read_segment(
     })
 }
 
-/// Checks that a segment has all frames before the first one of the next segment. These were synced
-/// before the next segment was created.
+/// Checks that a segment has every frame before the next segment's first frame. They were all
+/// synced before the next segment was created.
 fn check_next_segment(
     segment: &SegmentFile,
     end: &ChainEnd,
@@ -184,8 +184,8 @@ fn check_next_segment(
     Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what))
 }
 
-/// Rejects the log if a frame follows the damage, since that shows that the damaged one was synced.
-/// Otherwise returns the range to overwrite with zeros.
+/// Fails if a frame follows the corruption, because that proves that the corrupt frame was synced.
+/// Otherwise returns the range to zero.
 fn check_rest(
     segment: &SegmentFile,
     end: &ChainEnd,
@@ -205,7 +205,7 @@ fn check_rest(
     }
 }
 
-/// Writes the end of the last segment again, and zeros after it.
+/// Rewrites the last frame of the last segment, and zeroes what follows it.
 fn repair(
     segment: &SegmentFile,
     end: &ChainEnd,
@@ -222,12 +222,12 @@ fn repair(
             from += length;
         }
     }
-    // The length of the file might not be durable either, so its last sector is written too.
+    // The file's length may not be durable either, so rewrite the last sector too.
     write_again(segment, segment.length - SECTOR, SECTOR)?;
     segment.file.sync().map_err(failed)
 }
 
-/// Reads a range and writes it again.
+/// Reads a range and writes it back.
 fn write_again(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), StorageError> {
     let failed = |error| StorageError::io("repair", segment.path.clone(), error);
     let mut bytes = vec![0; length as usize];
@@ -235,8 +235,8 @@ fn write_again(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), St
     segment.file.write_at(offset, &bytes).map_err(failed)
 }
 
-/// Removes the segment whose creation did not finish. The directory is synced in any case, since the
-/// previous process may have been killed before it did that.
+/// Removes a segment whose creation did not finish. Always syncs the directory, because the
+/// previous process may have been killed before doing so.
 fn remove_unfinished(
     files: &dyn Files,
     unfinished: Option<SegmentName>,
@@ -260,29 +260,28 @@ fn no_segments(files: &dyn Files) -> StorageError {
     }
 }
 
-/// The state of the log while its frames are read.
+/// The state of the log during replay.
 ///
-/// The oldest segment may begin in the middle of the log, because earlier entries were purged or
-/// replaced. So the entries are only collected, and [`Replay::finish`] checks that they form a log,
-/// when the base is known.
+/// The oldest segment may start in the middle of the log, because earlier entries were purged or
+/// replaced. Entries are therefore only collected at first. Once the base is known,
+/// [`Replay::finish`] checks that they form a valid log.
 pub(super) struct Replay {
     pub(super) hard_state: HardState,
     pub(super) index: LogIndex,
     /// The position before the first entry of the log, and the membership there.
     base: SnapshotMeta,
     last: Position,
-    /// The first entry whose frame still exists. Earlier ones were in segments that are removed.
+    /// The first entry whose frame still exists. Earlier entries were in removed segments.
     first: Option<Index>,
     /// The first index of each term, and the term.
     term_starts: Vec<(Index, Term)>,
-    /// The entries other than commands and no-ops. Only for these does the summary need the
-    /// payload.
+    /// The entries other than commands and no-ops. The summary needs only their payloads.
     special: Vec<Entry>,
     sizes: LogSizes,
 }
 
 impl Replay {
-    /// Begins with the header of the oldest segment.
+    /// Starts from the header of the oldest segment.
     pub(super) fn new(header: &SegmentHeader) -> Replay {
         let mut index = LogIndex::default();
         index.reset(header.last.index);
@@ -308,7 +307,7 @@ impl Replay {
         (header.hard_state, header.last, &header.base) == (self.hard_state, self.last, &self.base)
     }
 
-    /// Performs the writes of a frame.
+    /// Applies the writes of a frame.
     pub(super) fn perform(
         &mut self,
         writes: &[DecodedWrite<'_>],
@@ -345,7 +344,7 @@ impl Replay {
         Ok(())
     }
 
-    /// The summary of the log, and the index of its entries.
+    /// Returns the log summary and the index of its entries.
     pub(super) fn finish(mut self) -> Result<(LogSummary, LogIndex), BrokenLog> {
         let base = self.base.position.index;
         let gap = |found| Err(BrokenLog::Gap { last: base, found });

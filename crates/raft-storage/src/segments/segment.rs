@@ -6,9 +6,9 @@
 //!   0                 each at a multiple of 512
 //! ```
 //!
-//! The header repeats what older segments say and is still valid: the hard state (the term and the
-//! vote), and the base of the log (the position before its first entry). So the older segments can
-//! be removed. All numbers little-endian:
+//! The header repeats the state from older segments that is still current: the hard state, and the
+//! base of the log (the position before its first entry). This allows the older segments to be
+//! removed. All integers are little-endian:
 //!
 //! ```text
 //!    0  magic      8 bytes  "BALSASEG"
@@ -25,8 +25,8 @@
 //!    n  checksum   u32      CRC-32C of everything before
 //! ```
 //!
-//! The name of the file is `<first seq>-<segment>.log`, in hexadecimal. The file is created after
-//! the previous frames were synced, so its existence proves that they are durable.
+//! The file is named `<first seq>-<segment>.log`, in hexadecimal. It is created after the preceding
+//! frames were synced, so its existence proves that they are durable.
 
 use std::io;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ const MAGIC: &[u8; 8] = b"BALSASEG";
 const FORMAT: u32 = 1;
 const FIXED_BYTES: usize = 52;
 
-/// The name of a segment. Names are ordered as the segments are.
+/// The name of a segment. Names sort in log order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentName {
     pub(super) first_seq: u64,
@@ -76,7 +76,7 @@ pub(super) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// The encoded header, with the zeros after it.
+    /// Encodes the header, padded with zeros.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; FIXED_BYTES];
         put_hard_state(&mut out, &self.hard_state);
@@ -103,7 +103,7 @@ impl SegmentHeader {
         u64::from(u32::from_le_bytes([start[12], start[13], start[14], start[15]]))
     }
 
-    /// Decodes a header. The slice must have exactly its length.
+    /// Decodes a header from a slice of exactly its length.
     pub(super) fn decode(bytes: &[u8]) -> Result<SegmentHeader, &'static str> {
         let (body, checksum) = bytes.split_last_chunk::<4>().ok_or("its header is truncated")?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
@@ -135,7 +135,7 @@ impl SegmentHeader {
 pub(super) struct SegmentFile {
     pub(super) name: SegmentName,
     pub(super) file: Arc<dyn File>,
-    /// The path of the file, for messages.
+    /// The file's path, for error messages.
     pub(super) path: String,
     /// The length of the file, in bytes.
     pub(super) length: u64,
@@ -144,7 +144,7 @@ pub(super) struct SegmentFile {
 /// The end of the chain of frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
-    /// The number of the next frame.
+    /// The sequence number of the next frame.
     pub(super) next_seq: u64,
     /// The checksum of the last frame.
     pub(super) previous: u32,
@@ -162,7 +162,7 @@ pub(super) struct ChainEnd {
     pub(super) damage: Option<&'static str>,
 }
 
-/// What is in a segment after an offset.
+/// What a segment contains after an offset.
 #[derive(Default)]
 pub(super) struct Rest {
     /// The offset of the first complete frame or marker.
@@ -180,12 +180,12 @@ impl SegmentFile {
         Ok(SegmentFile { name, file, path, length })
     }
 
-    /// Reads the header. The inner error says that the header is incomplete: the creation of the
-    /// segment did not finish, or the header is damaged.
+    /// Reads the header. The inner error means that the header is unreadable: either the segment's
+    /// creation did not finish, or the header is corrupt.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails, or the header is that of another segment.
+    /// If an I/O operation fails or the header belongs to another segment.
     pub(super) fn header(
         &self,
         storage_id: u64,
@@ -264,12 +264,12 @@ impl SegmentFile {
         }
     }
 
-    /// Searches the segment from an offset on for frames and for sectors that are not zero.
+    /// Scans the segment from `from` to its end for frames and non-zero sectors.
     pub(super) fn rest(&self, from: u64) -> Result<Rest, StorageError> {
         self.read_rest(from).map_err(|error| StorageError::io("read", self.path.clone(), error))
     }
 
-    /// The error for damage in this file.
+    /// Builds the error for corruption in this file.
     pub(super) fn corrupt(&self, offset: u64, index: Option<Index>, what: String) -> StorageError {
         StorageError::Corrupt {
             file: self.path.clone(),
@@ -302,7 +302,7 @@ impl SegmentFile {
 /// The default number of bytes that are read at a time.
 const BUFFER_BYTES: u64 = 1024 * 1024;
 
-/// Reads a file from front to back, with a buffer.
+/// A buffered, sequential file reader.
 pub(super) struct BufferedFile {
     file: Arc<dyn File>,
     length: u64,
@@ -328,7 +328,7 @@ impl BufferedFile {
         self.length
     }
 
-    /// The bytes of a range within the length of the file.
+    /// Returns a byte range, which must be within the file.
     pub(super) fn get(&mut self, offset: u64, length: u64) -> io::Result<&[u8]> {
         let end = self.start + self.bytes.len() as u64;
         if offset < self.start || offset + length > end {

@@ -1,4 +1,4 @@
-//! Tests of damaged logs, and the golden bytes of the format.
+//! Tests of corrupt logs, and the golden bytes of the format.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use crate::files::Files;
 use crate::log_store::{LogStore, LogWrite};
 use crate::testing::{Failure, Outage, SimFiles};
 
-/// How many entries the damaged logs have.
+/// The number of entries in the logs that are corrupted.
 const ENTRIES: u64 = 1_000;
-/// How many entries are written with one sync.
+/// The number of entries per fsync.
 const GROUP: u64 = 10;
 
 /// The unit that many disks write and lose as a whole.
@@ -68,8 +68,8 @@ fn segments(files: &SimFiles) -> Vec<String> {
     names
 }
 
-/// Damages each part of `step` bytes of every file, one at a time, and opens the log. Returns how
-/// often it was complete, shorter by the last group, and rejected.
+/// Corrupts each `step` bytes of every file in turn, and opens the log. Returns how often the log
+/// was intact, was missing its last group, and was rejected.
 fn damage_everywhere(
     files: &SimFiles,
     step: u64,
@@ -95,7 +95,7 @@ fn damage_everywhere(
             match found.log.last().index.0 {
                 ENTRIES => whole += 1,
                 last if last == ENTRIES - GROUP => {
-                    // If the whole frame is zeros, there is nothing to cut off.
+                    // If the whole frame is zeros, there is nothing to truncate.
                     let nothing = new.len() as u64 >= SECTOR;
                     assert!(found.cut_off_bytes > 0 || nothing, "{context}: not counted");
                     shorter += 1;
@@ -143,7 +143,7 @@ fn a_log_without_an_intact_marker_is_never_shorter_after_damage() {
     }
 }
 
-/// The power failed before the system wrote the marker and the progress, which are not synced.
+/// Power failed before the kernel wrote back the marker and `progress`, which are not synced.
 #[test]
 fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most() {
     let files = written(ENTRIES, false);
@@ -217,8 +217,8 @@ fn a_cut_off_frame_is_overwritten_with_zeros() {
     assert!(cut_off > 10, "{cut_off} were cut off");
 }
 
-/// A log like that of `written` whose process ended just after it had created another segment,
-/// which has only a header.
+/// Extends a log from `written` so that its process exited right after creating a new segment,
+/// which holds only a header.
 fn with_a_fresh_segment(files: &SimFiles, term: u64) -> SimFiles {
     let mut store = open(files, 9).unwrap();
     let count = segments(files).len();
@@ -316,8 +316,8 @@ fn purging_frees_space_and_keeps_hard_state_and_base() {
     assert_eq!(store.recovered().log.last().index, Index(ENTRIES));
 }
 
-/// Each operation fails once. The next process finds what the system shows, which might not be on
-/// the disk. From then on this data must be durable.
+/// Fails each operation once. The next process sees the page cache, which may hold data that is not
+/// on disk. Recovery must make that data durable.
 #[test]
 fn data_of_a_failed_sync_is_written_again_at_a_start() {
     for seed in 0..6 {

@@ -17,8 +17,8 @@ const MAX_NAME_BYTES: usize = 255;
 /// How many bytes are read at a time to compute a checksum.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// A directory that is being written. If it is dropped before [`SnapshotBuilder::close`], it is
-/// removed.
+/// A snapshot directory under construction. Dropping it before [`SnapshotBuilder::close`] removes
+/// the directory.
 pub(super) struct SnapshotBuilder {
     registry: Arc<Registry>,
     pub(super) directory: String,
@@ -47,7 +47,7 @@ impl SnapshotBuilder {
         })
     }
 
-    /// Ends the current file and begins another one.
+    /// Ends the current file and starts a new one.
     pub(super) fn begin(&mut self, name: &str) -> Result<(), StorageError> {
         self.end_file()?;
         if let Some(why) = find_error(name) {
@@ -84,7 +84,7 @@ impl SnapshotBuilder {
         self.current.as_ref().map(|current| (current.name.as_str(), current.length))
     }
 
-    /// Ends the current file. It is durable on return.
+    /// Syncs and ends the current file.
     pub(super) fn end_file(&mut self) -> Result<(), StorageError> {
         let Some(OpenFile { name, file, length, checksum }) = self.current.take() else {
             return Ok(());
@@ -94,11 +94,11 @@ impl SnapshotBuilder {
         Ok(())
     }
 
-    /// Adds the files that the state machine has put into the directory itself.
+    /// Adds the files that the state machine placed in the directory itself.
     ///
-    /// If a file is a hard link to one of the previous snapshot, its checksum is taken from there.
-    /// So a large state need not be read again, and damage since the previous snapshot does not get
-    /// a valid checksum.
+    /// A hard link to a file of the previous snapshot inherits that file's checksum. This avoids
+    /// rereading a large state, and keeps corruption since the previous snapshot from getting a
+    /// valid checksum.
     pub(super) fn add_files_in_directory(
         &mut self,
         previous: Option<&StoredSnapshot>,
@@ -129,8 +129,8 @@ impl SnapshotBuilder {
         Ok(())
     }
 
-    /// Writes the manifest. Everything is durable on return except the final name of the directory,
-    /// which the caller gives it.
+    /// Writes the manifest. On return, everything is durable except the directory's final name,
+    /// which the caller assigns.
     pub(super) fn close(mut self, meta: SnapshotMeta) -> Result<(String, Manifest), StorageError> {
         self.end_file()?;
         if self.finished.is_empty() {
@@ -150,7 +150,7 @@ impl SnapshotBuilder {
         files.sync_dir(&self.directory)
     }
 
-    /// Computes the checksum of a file, and syncs it.
+    /// Checksums and syncs a file.
     fn checksum_file(&self, name: &str) -> io::Result<FileRecord> {
         let file = self.registry.files.open(&self.path(name))?;
         let length = file.length()?;
@@ -184,13 +184,13 @@ impl SnapshotBuilder {
 impl Drop for SnapshotBuilder {
     fn drop(&mut self) {
         if !self.closed {
-            // If this fails, the next start removes it.
+            // On failure, the directory is removed at the next startup.
             let _ = self.registry.remove(&self.directory);
         }
     }
 }
 
-/// What is wrong with the name of a file.
+/// Returns why a file name is invalid, if it is.
 fn find_error(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         Some("a name has 1 to 255 bytes")

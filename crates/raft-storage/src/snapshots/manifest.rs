@@ -1,6 +1,6 @@
 //! The manifest of a snapshot: what it covers, and its files.
 //!
-//! All numbers little-endian:
+//! All integers are little-endian:
 //!
 //! ```text
 //!   magic     8 bytes  "BALSASNP"
@@ -18,7 +18,7 @@ use crate::encoding::{Reader, put_meta};
 use crate::error::StorageError;
 use crate::files::Files;
 
-/// The name of the manifest. No file of a snapshot may have it.
+/// The manifest's file name, which no other file of a snapshot may use.
 pub(super) const MANIFEST: &str = "balsa-manifest";
 
 const MAGIC: &[u8; 8] = b"BALSASNP";

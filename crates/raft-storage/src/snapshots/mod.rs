@@ -1,4 +1,4 @@
-//! Snapshots in directories.
+//! A snapshot store that keeps each snapshot in a directory.
 //!
 //! ```text
 //!   own-0000000000000007/       a complete snapshot of this node
@@ -9,11 +9,11 @@
 //!   old-own-0000000000000005/   one that is being removed
 //! ```
 //!
-//! A snapshot is valid when its directory has its final name. Before that, the files are synced, the
-//! manifest is written and synced, the directory is synced, and the rename is made durable. Then the
-//! previous snapshot is removed. A start removes all directories but the newest `own-…`.
+//! A snapshot becomes valid when its directory gets its final name. The steps are: sync the files,
+//! write and sync the manifest, sync the directory, and rename it durably. The previous snapshot is
+//! then removed. At startup, every directory except the newest `own-…` is removed.
 //!
-//! An open [`SnapshotSource`] keeps its snapshot from being removed.
+//! An open [`SnapshotSource`] prevents its snapshot from being removed.
 
 mod builder;
 mod manifest;
@@ -36,26 +36,25 @@ use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, Snap
 /// A [`SnapshotStore`] in a directory; see the [module](self).
 pub struct FileSnapshots {
     registry: Arc<Registry>,
-    /// The space that must stay free on the disk when a snapshot is received, in bytes.
+    /// The disk space that must remain free after receiving a snapshot, in bytes.
     reserve: u64,
 }
 
 impl FileSnapshots {
-    /// Opens the snapshots in a directory. Incomplete snapshots are removed, and so are received ones
-    /// that did not become the newest snapshot of this node.
+    /// Opens the snapshots in a directory. Removes incomplete snapshots, and received snapshots
+    /// that were not promoted.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the directory is in use or a snapshot has another format.
-    /// [`StorageError::Corrupt`] if the newest complete snapshot is damaged. Otherwise if an I/O
-    /// operation fails.
+    /// [`StorageError::Rejected`] if the directory is in use or a snapshot has an unsupported
+    /// format, [`StorageError::Corrupt`] if the newest complete snapshot is corrupt, and
+    /// [`StorageError::Io`] if an I/O operation fails.
     pub fn open(files: Arc<dyn Files>) -> Result<FileSnapshots, StorageError> {
         let lock = directory::lock(&*files)?;
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock)?), reserve: 0 })
     }
 
-    /// Refuses to receive a snapshot that would leave less free space on the disk than this, in
-    /// bytes.
+    /// Rejects incoming snapshots that would leave less than `reserve` bytes of disk space free.
     #[must_use]
     pub fn with_reserve(self, reserve: u64) -> FileSnapshots {
         FileSnapshots { reserve, ..self }
@@ -178,7 +177,7 @@ impl FileChunkSink {
         Ok(FileChunkSink { registry, builder, from, id, meta, ended: false })
     }
 
-    /// What is wrong with the stream if this is the next chunk.
+    /// Returns why `chunk` cannot be the next chunk of the stream, if it cannot.
     fn find_error(&self, chunk: &Chunk) -> Option<&'static str> {
         if self.ended {
             return Some("a chunk follows the last one");
@@ -235,8 +234,8 @@ impl ChunkSink for FileChunkSink {
     }
 }
 
-/// Reads a snapshot. All its files are opened at the beginning, since the directory may be renamed
-/// meanwhile.
+/// Reads a snapshot. All files are opened up front, because the directory may be renamed during the
+/// read.
 struct FileSource {
     stored: Arc<StoredSnapshot>,
     files: Vec<Arc<dyn File>>,
@@ -248,13 +247,13 @@ struct FileSource {
     checksum: u32,
 }
 
-/// A reference to the registry. When it is dropped, snapshots that were replaced and have no reader
-/// any more are removed.
+/// A reference to the registry that, when dropped, removes replaced snapshots that no longer have
+/// readers.
 struct RemovesUnused(Arc<Registry>);
 
 impl Drop for RemovesUnused {
     fn drop(&mut self) {
-        // If this fails, the next start removes them.
+        // On failure, they are removed at the next startup.
         let _ = self.0.remove_unused();
     }
 }

@@ -1,4 +1,4 @@
-//! The list of snapshots in the directory, and their removal.
+//! Tracks the snapshots in the directory and removes obsolete ones.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ const OWN: &str = "own-";
 const UNFINISHED: &str = "new-";
 const REMOVED: &str = "old-";
 
-/// A complete snapshot. Its files are not removed as long as a reader holds a reference to it.
+/// A complete snapshot. Its files are kept while a reader holds a reference to it.
 pub(super) struct StoredSnapshot {
     pub(super) manifest: Manifest,
     /// The name of the directory. It changes when the snapshot is promoted.
@@ -31,8 +31,7 @@ impl StoredSnapshot {
     }
 }
 
-/// The directory of the store and the snapshots in it, shared by the store, the writers and the
-/// readers.
+/// The store's directory and the snapshots in it. Shared by the store, its writers and its readers.
 pub(super) struct Registry {
     pub(super) files: Arc<dyn Files>,
     _lock: Box<dyn Lock>,
@@ -43,16 +42,16 @@ pub(super) struct Registry {
 struct Contents {
     /// The number of the next directory.
     next_number: u64,
-    /// The own snapshots by index and number. The last one is the newest.
+    /// The local snapshots by index and directory number. The last one is the newest.
     own: BTreeMap<(u64, u64), Arc<StoredSnapshot>>,
     received: BTreeMap<(NodeId, TransferId), Arc<StoredSnapshot>>,
-    /// Snapshots to remove when they have no reader any more.
+    /// Snapshots to remove once they have no readers.
     replaced: Vec<Arc<StoredSnapshot>>,
 }
 
 impl Contents {
-    /// Keeps only the newest own snapshot. An older one would keep files on the disk that the state
-    /// no longer needs.
+    /// Keeps only the newest local snapshot. Older ones would pin files that the state no longer
+    /// needs.
     fn replace_older(&mut self) {
         while self.own.len() > 1 {
             let oldest = self.own.pop_first().map(|(_, stored)| stored);
@@ -62,8 +61,8 @@ impl Contents {
 }
 
 impl Registry {
-    /// Reads the snapshots of a directory. Removes incomplete ones, and received ones that did not
-    /// become the newest.
+    /// Loads the snapshots in a directory. Removes incomplete snapshots, and received snapshots
+    /// that were not promoted.
     pub(super) fn open(
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
@@ -89,12 +88,12 @@ impl Registry {
                 remove_dir(&*files, &name)?;
             }
         }
-        // The previous process may have renamed a directory without a sync.
+        // The previous process may have renamed a directory without syncing.
         files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))?;
         let newest = contents.own.keys().map(|(_, number)| *number).max();
         let registry = Registry { files, _lock: lock, contents: Mutex::new(contents) };
         for (number, name, error) in damaged {
-            // A damaged snapshot is an error only if it is the newest one.
+            // A corrupt snapshot is an error only if it is the newest.
             if newest < Some(number) {
                 return Err(error);
             }
@@ -122,7 +121,7 @@ impl Registry {
         Ok(name)
     }
 
-    /// Makes a finished directory the newest own snapshot.
+    /// Makes a finished directory the newest local snapshot.
     pub(super) fn add_own(&self, directory: &str, manifest: Manifest) -> Result<(), StorageError> {
         let stored = StoredSnapshot { manifest, directory: Mutex::new(directory.to_owned()) };
         self.make_newest(Arc::new(stored))?;
@@ -144,8 +143,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Makes a received snapshot the newest own one. The files of the previous one are removed by
-    /// the next call of [`Registry::remove_unused`], since it may take long.
+    /// Makes a received snapshot the newest local one. Removing the previous snapshot's files can
+    /// be slow, so it is left to the next [`Registry::remove_unused`].
     pub(super) fn promote(&self, from: NodeId, id: TransferId) -> Result<(), StorageError> {
         let stored = self.contents().received.remove(&(from, id));
         self.make_newest(stored.ok_or_else(|| missing(from, id))?)
@@ -167,7 +166,7 @@ impl Registry {
         self.remove_unused()
     }
 
-    /// The real path of a name.
+    /// The OS path of `name`.
     pub(super) fn real_path(&self, name: &str) -> Option<PathBuf> {
         self.files.real_path(name)
     }
@@ -184,7 +183,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Removes the replaced snapshots that have no reader any more.
+    /// Removes the replaced snapshots that have no readers.
     pub(super) fn remove_unused(&self) -> Result<(), StorageError> {
         let mut contents = self.contents();
         let (in_use, unused): (Vec<_>, Vec<_>) = std::mem::take(&mut contents.replaced)
@@ -198,8 +197,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Removes the directory of a snapshot. It is renamed first, durably, so that a crash never leaves
-    /// an incomplete snapshot under a valid name.
+    /// Removes a snapshot's directory. It is durably renamed first, so that a crash never leaves an
+    /// incomplete snapshot under a valid name.
     pub(super) fn remove(&self, directory: &str) -> Result<(), StorageError> {
         let name = format!("{REMOVED}{directory}");
         self.rename(directory, &name)?;

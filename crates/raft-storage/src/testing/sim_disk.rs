@@ -1,7 +1,7 @@
-//! The simulated disk of [`SimFiles`](super::SimFiles): inodes, planned faults, and counters.
+//! The simulated disk behind [`SimFiles`](super::SimFiles): inodes, scheduled faults and counters.
 //!
-//! For each file and directory it stores the content that a process sees, the durable content, and the
-//! changes between them.
+//! For each file and directory, it stores the contents that a process sees, the durable contents,
+//! and the changes between the two.
 //!
 //! ```text
 //!   durable ── pending changes, in order ──▶ current
@@ -19,16 +19,16 @@ const ROOT: u64 = 0;
 /// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// The process is killed. The system continues and has everything that was written.
+    /// The process is killed. The kernel keeps running and retains everything that was written.
     Kill,
-    /// The machine loses power. What was not synced is lost, torn or kept.
+    /// The machine loses power. Unsynced data may be lost, torn or kept.
     PowerLoss,
 }
 
-/// The error of a planned failure.
+/// An injected I/O error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The device reports an error. After a failed sync, some of the written data is on the disk,
+    /// The device reports an error. After a failed sync, only some of the written data is on disk,
     /// and a later sync does not write the rest.
     Device,
     /// The disk is full.
@@ -44,26 +44,26 @@ impl Failure {
     }
 }
 
-/// What was done so far on a simulated disk.
+/// The activity counters of a simulated disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimCounters {
-    /// Operations that change or sync something. [`crash_at`](super::SimFiles::crash_at) and [`fail_at`](super::SimFiles::fail_at)
-    /// use their numbers, from 1.
+    /// Operations that change or sync something. [`crash_at`](super::SimFiles::crash_at) and
+    /// [`fail_at`](super::SimFiles::fail_at) number them from 1.
     pub operations: u64,
-    /// Reads of files. [`fail_read_at`](super::SimFiles::fail_read_at) uses their numbers, from 1.
+    /// File reads. [`fail_read_at`](super::SimFiles::fail_read_at) numbers them from 1.
     pub reads: u64,
     /// Bytes written to files.
     pub written_bytes: u64,
-    /// Syncs of files and directories that succeeded.
+    /// Successful syncs of files and directories.
     pub syncs: u64,
-    /// Files that lost everything that was not synced.
+    /// Files that lost all of their unsynced data.
     pub lost: u64,
-    /// Files that lost a part of what was not synced.
+    /// Files that lost part of their unsynced data.
     pub torn: u64,
 }
 
-/// The whole disk. Each operation gets the incarnation of the process that calls it: the number of
-/// restarts before that process. Operations of earlier processes fail.
+/// The whole disk. Each operation takes the incarnation of the calling process, which is the number
+/// of restarts before it. Operations from earlier processes fail.
 #[derive(Clone, Debug)]
 pub(super) struct SimDisk {
     random: Random,
@@ -82,12 +82,12 @@ pub(super) struct SimDisk {
     counters: SimCounters,
     /// Whether there may be inodes without a name.
     may_have_unreachable: bool,
-    /// How many inodes there were after the last removal of unreachable ones.
+    /// The number of inodes after the last garbage collection.
     kept_inodes: usize,
 }
 
-/// The kind of an operation. If a crash is planned for it, a change is still performed, but a sync
-/// is not.
+/// The kind of an operation. When a crash hits it, a change still takes effect, but a sync does
+/// not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationKind {
     Change,
@@ -258,7 +258,7 @@ impl SimDisk {
         }
         self.may_have_unreachable |= self.directory(inode)?.sync();
         self.counters.syncs += 1;
-        // The removal visits all inodes, so it is not done at each sync.
+        // Garbage collection visits every inode, so it does not run on every sync.
         if self.space_limit.is_some() || self.inodes.len() > 2 * self.kept_inodes {
             self.remove_unreachable();
         }
@@ -372,8 +372,8 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Counts an operation and applies the faults that are planned for it. Returns whether the
-    /// machine crashes at this operation. The caller then passes that to [`SimDisk::end`].
+    /// Counts an operation and injects the faults scheduled for it. Returns whether the machine
+    /// crashes at this operation, which the caller passes to [`SimDisk::end`].
     fn begin(&mut self, incarnation: u64, kind: OperationKind) -> io::Result<bool> {
         self.check(incarnation)?;
         self.counters.operations += 1;
@@ -388,7 +388,7 @@ impl SimDisk {
         Ok(crashes)
     }
 
-    /// Ends an operation, with a crash if one is planned for it.
+    /// Ends an operation, crashing if a crash was scheduled for it.
     fn end(&mut self, crashes: bool) -> io::Result<()> {
         if !crashes {
             return Ok(());
@@ -397,7 +397,7 @@ impl SimDisk {
         Err(machine_is_down())
     }
 
-    /// Rejects calls while the machine is down, and those of earlier processes.
+    /// Rejects calls while the machine is down, and calls from earlier processes.
     fn check(&self, incarnation: u64) -> io::Result<()> {
         if self.crashed || incarnation != self.incarnation {
             Err(machine_is_down())
@@ -505,11 +505,11 @@ fn machine_is_down() -> io::Error {
     io::Error::other("the simulated machine is down")
 }
 
-/// The smallest unit that a disk writes, in bytes. Only a torn write leaves a part of it.
+/// The smallest unit that a disk writes, in bytes. Only a torn write leaves a partial sector.
 const SECTOR: u64 = 512;
 
-/// Synced changes of a file are applied to its durable content only when there are this many. This
-/// saves time, since most files are removed before the durable content is needed.
+/// Synced changes are applied to a file's durable contents only once this many have accumulated.
+/// This saves time, because most files are removed before their durable contents are needed.
 const MAX_PENDING_CHANGES: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -524,13 +524,13 @@ pub(super) struct FileInode {
     /// The durable content, without the synced changes in `changes`.
     durable: Vec<u8>,
     changes: Vec<FileChange>,
-    /// How many of the changes are synced, from the first one on.
+    /// How many leading changes are synced.
     synced: usize,
     /// The number of open handles. The inode exists as long as it has a name or a handle.
     pub(super) handles: u64,
 }
 
-/// What a power loss undid of the unsynced changes of a file.
+/// How much of a file's unsynced data a power loss destroyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     Nothing,
@@ -574,7 +574,7 @@ impl FileInode {
         }
     }
 
-    /// Damages the durable content.
+    /// Corrupts the durable contents.
     pub(super) fn damage(&mut self, offset: u64, bytes: &[u8]) {
         self.sync();
         self.apply_synced();
@@ -582,15 +582,15 @@ impl FileInode {
         put(&mut self.durable, offset, bytes);
     }
 
-    /// A failed sync: some of the pending changes reach the disk. The others never will, though a
-    /// process still reads them, since the kernel marks the pages as clean.
+    /// Simulates a failed fsync: only some pending changes reach the disk. The rest never will,
+    /// because the kernel marks their pages clean, though a process can still read them.
     pub(super) fn fail_sync(&mut self, random: &mut Random) {
         self.apply_synced();
         self.durable = self.draw_surviving(random);
         self.changes.clear();
     }
 
-    /// A power loss: the current content becomes what reached the disk.
+    /// Simulates a power loss: the current contents revert to what reached the disk.
     pub(super) fn lose_power(&mut self, random: &mut Random) -> Loss {
         self.apply_synced();
         let mut loss = Loss::Nothing;
@@ -607,8 +607,7 @@ impl FileInode {
         loss
     }
 
-    /// Draws the content that is left if the changes since the last sync are lost, kept, or kept in
-    /// part.
+    /// Randomly picks the surviving contents: the unsynced changes are lost, kept or partly kept.
     fn draw_surviving(&mut self, random: &mut Random) -> Vec<u8> {
         match random.below(4) {
             0 => self.durable.clone(),
@@ -617,8 +616,8 @@ impl FileInode {
         }
     }
 
-    /// Each sector has the content after some of the writes to it, in order, independently of other
-    /// sectors. Sometimes a part of the next write is there too.
+    /// Each sector independently keeps a prefix of the writes to it, and sometimes part of the next
+    /// write.
     fn surviving_sectors(&self, random: &mut Random) -> Vec<u8> {
         let mut left = self.durable.clone();
         let mut writes_by_sector: BTreeMap<u64, Vec<(u64, &[u8])>> = BTreeMap::new();
@@ -708,8 +707,8 @@ impl DirectoryInode {
         removes_names
     }
 
-    /// A power loss. In half of the cases, each pending change is kept or lost independently of the
-    /// others. Otherwise all are kept or all are lost. A rename is kept or lost as a whole.
+    /// Simulates a power loss. Half of the time, each pending change is kept or lost independently.
+    /// Otherwise all are kept or all are lost. Renames are atomic.
     pub(super) fn lose_power(&mut self, random: &mut Random) {
         let outcome = random.below(4);
         for change in std::mem::take(&mut self.pending) {
@@ -725,8 +724,8 @@ impl DirectoryInode {
         self.current = self.durable.clone();
     }
 
-    /// All inodes that have a name in this directory now, or may have one after a power loss. Some are
-    /// repeated.
+    /// All inodes that are linked from this directory now, or may be after a power loss. May
+    /// contain duplicates.
     pub(super) fn reachable(&self) -> impl Iterator<Item = u64> {
         let pending = self.pending.iter().filter_map(|change| match change {
             DirectoryChange::Add(_, inode) | DirectoryChange::Rename(_, _, inode) => Some(*inode),

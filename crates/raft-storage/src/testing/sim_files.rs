@@ -1,15 +1,14 @@
-//! A simulated file system in memory, which loses what was not synced.
+//! A simulated file system that loses unsynced data.
 //!
-//! [`SimFiles::restart`] simulates the end of the process. It returns the files for the next
-//! process. All older handles give errors from then on. What the next process finds depends on the
-//! [`Outage`]. A killed process loses nothing that it wrote. After a power loss, changes that were
-//! not synced may be missing:
+//! [`SimFiles::restart`] simulates a process restart. It returns the files for the next process,
+//! and all older handles fail from then on. What the next process sees depends on the [`Outage`]. A
+//! killed process loses nothing that it wrote. After a power loss, unsynced changes may be missing:
 //!
-//! - in a file, the last writes to each 512-byte sector may be lost, and the first lost one may
-//!   still be there in part; a change of the length may be lost;
-//! - in a directory, any creation, rename and removal may be lost.
+//! - In a file, the latest writes to each 512-byte sector may be lost, and the first lost write may
+//!   be torn. A change of length may be lost too.
+//! - In a directory, any creation, rename or removal may be lost.
 //!
-//! The choice depends only on the seed and the previous operations.
+//! The outcome is determined by the seed and the preceding operations.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,12 +17,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::sim_disk::{Failure, Outage, SimCounters, SimDisk};
 use crate::files::{File, Files, Lock};
 
-/// The view that one process has of a simulated disk. Clones share the disk.
+/// One process's view of a simulated disk. Clones share the disk.
 #[derive(Clone)]
 pub struct SimFiles {
     disk: Arc<Mutex<SimDisk>>,
     root: String,
-    /// The number of the process, which counts the restarts. Calls of earlier processes fail.
+    /// The number of restarts before this process. Calls from earlier processes fail.
     incarnation: u64,
 }
 
@@ -37,35 +36,34 @@ impl SimFiles {
         }
     }
 
-    /// What was done so far, by all processes.
+    /// The disk's counters, summed over all processes.
     pub fn counters(&self) -> SimCounters {
         self.disk().counters()
     }
 
-    /// Plans a crash of the machine at the operation of this number (see
-    /// [`SimCounters::operations`]). This operation returns an error, though its change may be
-    /// made. All later ones fail until [`SimFiles::restart`]. `None` cancels the plan.
+    /// Schedules a crash at the given operation (see [`SimCounters::operations`]). That operation
+    /// returns an error, though it may still take effect. All later operations fail until
+    /// [`SimFiles::restart`]. `None` cancels the crash.
     pub fn crash_at(&self, operation: Option<u64>) {
         self.disk().plan_crash(operation);
     }
 
-    /// Plans that the operation of this number fails once. A restart cancels the plan.
+    /// Makes the given operation fail. A restart cancels the fault.
     pub fn fail_at(&self, operation: u64, failure: Failure) {
         self.disk().plan_failure(operation, failure);
     }
 
-    /// Plans that the read of this number (see [`SimCounters::reads`]) fails once. A restart
-    /// cancels the plan.
+    /// Makes the given read (see [`SimCounters::reads`]) fail. A restart cancels the fault.
     pub fn fail_read_at(&self, read: u64) {
         self.disk().plan_read_failure(read);
     }
 
-    /// Limits the length of all files together. Writes beyond it fail.
+    /// Limits the total size of all files. Writes beyond the limit fail.
     pub fn limit_space(&self, bytes: Option<u64>) {
         self.disk().limit_space(bytes);
     }
 
-    /// The length of all files together, in bytes.
+    /// The total size of all files, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.disk().used()
     }
@@ -75,13 +73,13 @@ impl SimFiles {
         self.disk().crash();
     }
 
-    /// Whether the machine has crashed and was not restarted.
+    /// Whether the machine has crashed and has not been restarted.
     pub fn is_down(&self) -> bool {
         self.disk().has_crashed()
     }
 
-    /// Ends the process and returns the files for the next one. Locks are released, plans are
-    /// cancelled, and all older handles give errors.
+    /// Ends the process and returns the files for the next one. Releases locks, cancels scheduled
+    /// faults, and invalidates all older handles.
     pub fn restart(&self, outage: Outage) -> SimFiles {
         let mut disk = self.disk();
         disk.restart(outage);
@@ -99,7 +97,7 @@ impl SimFiles {
         SimFiles { disk: Arc::new(Mutex::new(disk)), root: self.root.clone(), incarnation }
     }
 
-    /// The content of a file, as a process would read it now.
+    /// The contents of a file, as a process would read them now.
     ///
     /// # Errors
     ///
@@ -108,7 +106,7 @@ impl SimFiles {
         self.disk().contents(&self.path(name))
     }
 
-    /// Changes the durable bytes of a file, as a failing disk does.
+    /// Overwrites the durable bytes of a file, to simulate corruption.
     ///
     /// # Errors
     ///

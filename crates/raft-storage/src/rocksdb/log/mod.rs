@@ -1,5 +1,5 @@
-//! The log on RocksDB. It is not the default: [`segments`](crate::segments) detects more damage,
-//! and is faster.
+//! A log store on RocksDB. It is not the default, because [`segments`](crate::segments) is faster
+//! and detects more kinds of corruption.
 //!
 //! ```text
 //!   identity   lock
@@ -7,8 +7,8 @@
 //!   durable    the number of the last group, written when there is nothing to do
 //! ```
 //!
-//! A group of writes is one batch with a synced write-ahead log. There are three kinds of rows,
-//! which the module `rows` describes:
+//! Each group of writes is one write batch with a synced WAL. There are three kinds of rows; see
+//! the `rows` module:
 //!
 //! ```text
 //!   e index   an entry, the number of its group, a checksum
@@ -16,20 +16,21 @@
 //!   h         the head: number and checksum of the last group, hard state, base, end
 //! ```
 //!
-//! The hard state is the term and the vote. The base is the position before the first entry of the log,
-//! and the end is the position of its last entry.
+//! The base is the position before the first entry of the log, and the end is the position of its
+//! last entry.
 //!
-//! The checksum of a group covers the previous group, the head, and the checksums of the entries.
-//! So the groups form a chain. When the log is opened, all rows are compared with the head: the
-//! groups from that of the first entry on must be linked, all entries from the base to the end must
-//! exist and belong to a group of the chain, and the checksum of the last group is computed again.
-//! So a missing, damaged or outdated row is detected.
+//! A group's checksum covers the previous group, the head and the checksums of the entries, so the
+//! groups form a chain. Recovery checks all rows against the head: the groups must be linked,
+//! starting with the first entry's group; every entry from the base to the end must exist and
+//! belong to a group in the chain; and the last group's checksum is recomputed. This detects
+//! missing, corrupt and stale rows.
 //!
-//! **What is not detected.** RocksDB reads its write-ahead log with `TolerateCorruptedTailRecords`.
-//! It rejects a damaged record with valid ones after it. But a record with a damaged length in the
-//! last 32 KiB looks like the end. Then synced groups are cut off, an older hard state is found, and
-//! the shorter chain is valid. The file `durable` shows the damage only if the store was idle after
-//! these groups. [`RecoveredLog::cut_off_bytes`] is always zero, since RocksDB does not report it.
+//! **What is not detected.** RocksDB replays its WAL with `TolerateCorruptedTailRecords`, which
+//! rejects a corrupt record that is followed by valid ones. But a record with a corrupt length in
+//! the last 32 KiB looks like the end of the WAL. Synced groups are then dropped, an older hard
+//! state is recovered, and the shorter chain is valid. The `durable` file reveals this only if the
+//! store was idle after those groups. [`RecoveredLog::cut_off_bytes`] is always zero, because
+//! RocksDB does not report it.
 
 mod reader;
 mod recovery;
@@ -54,24 +55,24 @@ use crate::random::Random;
 use crate::rocksdb::database::{Rocks, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
-/// The name of the directory of the database.
+/// The name of the database's directory.
 const DATABASE: &str = "db";
 
-/// The longest payload of an entry, in bytes. RocksDB does not support much longer values.
+/// The maximum length of an entry's payload, in bytes. RocksDB does not support much longer values.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024 * 1024;
 
-/// What a log on RocksDB is opened with.
+/// The configuration of a [`RocksLog`].
 #[derive(Clone, Debug)]
 pub struct RocksLogConfig {
     /// The node that the log belongs to.
     pub node: NodeId,
     /// The cluster of the node.
     pub cluster: u64,
-    /// A new random number at each start. The id of a new directory is derived from it.
+    /// A fresh random number for each start, from which a new directory's id is derived.
     pub seed: u64,
-    /// How many bytes are buffered in memory before they are written to a file.
+    /// The memtable size, in bytes.
     pub write_buffer_bytes: usize,
-    /// The position after which a new log begins. An existing log ignores it.
+    /// The position after which a new log starts. Ignored for an existing log.
     pub bootstrap: SnapshotMeta,
 }
 
@@ -79,14 +80,14 @@ impl RocksLogConfig {
     /// The default of [`RocksLogConfig::write_buffer_bytes`].
     pub const WRITE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
-    /// A configuration with the default buffer size.
+    /// A configuration with the default memtable size.
     pub fn new(node: NodeId, cluster: u64, seed: u64, bootstrap: SnapshotMeta) -> RocksLogConfig {
         let write_buffer_bytes = RocksLogConfig::WRITE_BUFFER_BYTES;
         RocksLogConfig { node, cluster, seed, write_buffer_bytes, bootstrap }
     }
 }
 
-/// A [`LogStore`] on RocksDB; see the [module](self) for the damage that it cannot detect.
+/// A [`LogStore`] on RocksDB; see the [module](self) for the corruption that it cannot detect.
 ///
 /// Readers keep the database open. Drop them before the same directory is opened again in this
 /// process.
@@ -95,9 +96,9 @@ pub struct RocksLog {
     recovered: RecoveredLog,
     log: LogSummary,
     head: Head,
-    /// The open file `durable`.
+    /// The open `durable` file.
     durable: Arc<dyn File>,
-    /// The group that the file `durable` names.
+    /// The group recorded in the `durable` file.
     recorded: u64,
     failed: bool,
     storage_id: u64,
@@ -105,13 +106,13 @@ pub struct RocksLog {
 }
 
 impl RocksLog {
-    /// Opens the log in a directory, or creates it there.
+    /// Opens or creates the log in a directory.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster, or
-    /// has another format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if something is
-    /// missing or damaged. Otherwise if an I/O operation fails.
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster,
+    /// or has an unsupported format. [`StorageError::Corrupt`] or [`StorageError::BrokenLog`] if
+    /// data is missing or corrupt. [`StorageError::Io`] if an I/O operation fails.
     pub fn open(directory: &Path, config: RocksLogConfig) -> Result<RocksLog, StorageError> {
         let files = OsFiles::new(directory)
             .map_err(|error| directory::failed("create", directory, error))?;
@@ -181,15 +182,15 @@ impl RocksLog {
         self.head.group.checksum = self.head.group_checksum(written.into_iter());
         batch.put(rows::group_key(number), self.head.group.encode());
         batch.put(HEAD, self.head.encode());
-        // From now on nobody reads the entries that this write removes. The new entries can be read
-        // when they are durable.
+        // Hide the entries that this write removes before writing. Publish the new entries only
+        // once they are durable.
         self.shared.shrink(range_of(&self.log));
         write_synced(&self.shared.rocks, self.directory(), batch)?;
         self.shared.publish(range_of(&self.log));
         Ok(())
     }
 
-    /// Updates the summary of the log and the batch, or rejects a write that does not fit.
+    /// Applies a write to the log summary and the batch, or rejects it as invalid.
     fn perform(&mut self, write: &LogWrite, group: &mut GroupBuilder) -> Result<(), StorageError> {
         match write {
             LogWrite::HardState(hard_state) => self.head.hard_state = *hard_state,
@@ -242,8 +243,7 @@ impl RocksLog {
         Ok(())
     }
 
-    /// The number of the group that wrote an entry. If there is no such entry, that of the new
-    /// group.
+    /// The number of the group that wrote an entry, or of the new group if there is no such entry.
     fn group_of(&self, index: Index, group: &GroupBuilder) -> Result<u64, StorageError> {
         if index > self.log.last().index || group.written.contains_key(&index) {
             return Ok(group.number);
@@ -306,7 +306,7 @@ impl LogStore for RocksLog {
 struct GroupBuilder {
     number: u64,
     batch: WriteBatch,
-    /// The entries that it writes, with their checksums.
+    /// The entries in the group, with their checksums.
     written: BTreeMap<Index, u32>,
 }
 
@@ -317,15 +317,15 @@ impl GroupBuilder {
         self.written.insert(entry.index, checksum);
     }
 
-    /// Removes the entries from `first` (included) to `end` (excluded).
+    /// Removes the entries in `first..end`.
     fn remove_entries(&mut self, first: Index, end: Index) {
         self.batch.delete_range(rows::entry_key(first), rows::entry_key(end));
         self.written.retain(|index, _| *index < first || *index >= end);
     }
 }
 
-/// Creates a log in a directory without an identity, and returns its storage id. The identity is
-/// written last. What a crash leaves before that is removed by the next attempt.
+/// Creates a log in a directory that has no identity, and returns its storage id. The identity is
+/// written last, and the next attempt cleans up after a crash before that.
 fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, StorageError> {
     let path = root.join(DATABASE);
     remove_empty_database(&path, config)?;
@@ -347,13 +347,13 @@ fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, 
     Ok(storage_id)
 }
 
-/// Removes a database without groups, which an interrupted creation has left.
+/// Removes a database without groups, left behind by an interrupted creation.
 fn remove_empty_database(path: &PathBuf, config: &RocksLogConfig) -> Result<(), StorageError> {
     let failed = |error| directory::failed("remove", path, error);
     if !path.try_exists().map_err(failed)? {
         return Ok(());
     }
-    // Without this file the creation of the database did not finish.
+    // If this file is missing, the database was never fully created.
     if path.join("CURRENT").try_exists().map_err(failed)? {
         let rocks = recovery::open(path, config.write_buffer_bytes, false)?;
         if !recovery::has_no_groups(&rocks, path)? {

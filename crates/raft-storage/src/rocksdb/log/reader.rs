@@ -1,4 +1,4 @@
-//! Reads entries of the log while it is written to.
+//! Reads log entries concurrently with writes.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,8 +11,7 @@ use crate::error::StorageError;
 use crate::log_store::LogReader;
 use crate::rocksdb::database::{Rocks, corrupt, failed};
 
-/// The first and the last index that can be read. The range is empty if the last is before the
-/// first.
+/// The inclusive range of readable indexes. It is empty if `last < first`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct IndexRange {
     pub(super) first: Index,
@@ -30,7 +29,7 @@ impl IndexRange {
 }
 
 /// The database and the readable range, shared by the writer and the readers. The range shrinks
-/// before a write removes entries, and grows after a write is durable. So every entry in it exists.
+/// before a write removes entries and grows after a write is durable, so every entry in it exists.
 pub(super) struct SharedLog {
     pub(super) rocks: Rocks,
     pub(super) directory: PathBuf,
@@ -40,7 +39,7 @@ pub(super) struct SharedLog {
 #[derive(Clone, Copy)]
 struct Readable {
     range: IndexRange,
-    /// How often the range has changed.
+    /// How many times the range has changed.
     changes: u64,
 }
 
@@ -49,8 +48,7 @@ impl SharedLog {
         SharedLog { rocks, directory, readable: Mutex::new(Readable { range, changes: 0 }) }
     }
 
-    /// Removes from the readable range what a write is about to remove. `range` is the range after
-    /// the write.
+    /// Hides the entries that a write is about to remove. `range` is the range after the write.
     pub(super) fn shrink(&self, range: IndexRange) {
         let mut readable = self.readable();
         let both = readable.range.intersect(&range);

@@ -1,5 +1,5 @@
-//! Opens the database of the log. Checks all rows against the head, the row with the state of the
-//! log after its last group.
+//! Opens the log's database and checks all rows against the head, the row that holds the state of
+//! the log after its last group.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::rocksdb::options;
 /// The file with the number of a group that is known to be durable.
 pub(super) const DURABLE: &str = "durable";
 
-/// The length of this file in bytes: the number u64, and its CRC-32C u32.
+/// The length of the `durable` file in bytes: a u64 group number and its u32 CRC-32C.
 const DURABLE_LENGTH: usize = 12;
 
-/// The log that was found.
+/// The recovered log.
 pub(super) struct Recovered {
     pub(super) head: Head,
     pub(super) log: LogSummary,
@@ -40,8 +40,8 @@ pub(super) fn open(
     })
 }
 
-/// Reads and checks all rows. `directory` is the database's own directory. `files` gives access to its
-/// parent directory, which contains the file `durable`.
+/// Reads and checks all rows. `directory` is the database's directory, and `files` is its parent,
+/// which contains the `durable` file.
 pub(super) fn recover(
     rocks: &Rocks,
     directory: &Path,
@@ -59,7 +59,7 @@ pub(super) fn recover(
     Ok(Recovered { head, log })
 }
 
-/// Whether nothing was written to the database after its creation, which may be incomplete.
+/// Whether nothing has been written to the database since its (possibly incomplete) creation.
 pub(super) fn has_no_groups(rocks: &Rocks, directory: &Path) -> Result<bool, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.map(|row| Head::decode(&row)).transpose();
@@ -67,7 +67,7 @@ pub(super) fn has_no_groups(rocks: &Rocks, directory: &Path) -> Result<bool, Sto
     Ok(head.is_none_or(|head| head.group.number == 0))
 }
 
-/// The content of the file `durable` for a group.
+/// The contents of the `durable` file for a group.
 pub(super) fn durable_row(number: u64) -> [u8; DURABLE_LENGTH] {
     let mut row = [0; DURABLE_LENGTH];
     row[..8].copy_from_slice(&number.to_le_bytes());
@@ -78,15 +78,15 @@ pub(super) fn durable_row(number: u64) -> [u8; DURABLE_LENGTH] {
 
 fn configure(options: &mut Options, write_buffer_bytes: usize) {
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // A reused log file could show old records.
+    // A recycled WAL file could contain stale records.
     options.set_recycle_log_file_num(0);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_background_jobs(2);
     options.set_max_open_files(128);
 }
 
-/// Follows the chain of groups to the head, and adds to the head what only the row of its group
-/// has. Returns the number of the oldest group.
+/// Follows the chain of groups to the head, and fills in the field of the head that is stored only
+/// in its group's row. Returns the number of the oldest group.
 fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64, StorageError> {
     let mut before: Option<Group> = None;
     let mut oldest = None;
@@ -159,8 +159,8 @@ fn check_entries(
     Ok(log)
 }
 
-/// The last group that is known to be durable. An incomplete file is ignored, since it is written
-/// without a sync.
+/// The last group that is known to be durable. An incomplete file is ignored, because the file is
+/// never synced.
 fn read_durable(files: &dyn Files) -> Result<Option<u64>, StorageError> {
     let failed = |error| StorageError::io("read", files.describe(DURABLE), error);
     let file = match files.open(DURABLE) {

@@ -1,7 +1,7 @@
-//! The rows of the log.
+//! The row format of the RocksDB log.
 //!
-//! A key is a letter and a big-endian number, so that keys are sorted by number. Numbers in values
-//! are little-endian.
+//! A key is a letter followed by a big-endian integer, so that keys sort numerically. Integers in
+//! values are little-endian.
 //!
 //! ```text
 //!   e index u64   group u64, term u64, kind u8, format u8, request, payload, checksum
@@ -11,8 +11,8 @@
 //!                 end: term u64, index u64, base: meta, checksum
 //! ```
 //!
-//! The last `checksum` of each row is the CRC-32C of the key and everything before it. The module
-//! `encoding` describes a request and a meta.
+//! The trailing `checksum` of each row is the CRC-32C of the key and the rest of the value. See the
+//! `encoding` module for `request` and `meta`.
 
 use bytes::{BufMut, Bytes};
 use raft_core::{Entry, EntryKind, HardState, Index, NodeId, Position, SnapshotMeta, Term};
@@ -73,8 +73,8 @@ pub(super) struct EntryRow {
 }
 
 impl Head {
-    /// The checksum of the group that results in this head. `written` has the index and the
-    /// checksum of each entry of the group that still exists, in order.
+    /// Computes the checksum of the group that produced this head. `written` yields the index and
+    /// checksum of each of the group's entries that still exists, in order.
     pub(super) fn group_checksum(&self, written: impl Iterator<Item = (Index, u32)>) -> u32 {
         let mut covered = Vec::new();
         covered.put_u32_le(self.group.previous);
@@ -96,7 +96,7 @@ impl Head {
         out
     }
 
-    /// Decodes a head. The checksum of the previous group is not part of it, and is set to 0.
+    /// Decodes a head. The previous group's checksum is not stored in it, and is set to 0.
     pub(super) fn decode(row: &[u8]) -> Result<Head, &'static str> {
         let mut reader = Reader { rest: check(HEAD, row)?.0 };
         let (number, checksum) = (reader.u64()?, reader.u32()?);
@@ -135,7 +135,7 @@ impl Group {
     }
 }
 
-/// The row of an entry, and its checksum.
+/// Encodes an entry's row. Also returns its checksum.
 pub(super) fn encode_entry(group: u64, entry: &Entry) -> (Vec<u8>, u32) {
     // All fields except the payload need 47 bytes at most.
     let mut out = Vec::with_capacity(entry.payload.len() + 47);
@@ -181,7 +181,7 @@ fn finish(key: &[u8], row: &mut Vec<u8>) -> u32 {
     checksum
 }
 
-/// Verifies the checksum of a row. Returns the row without it, and the checksum.
+/// Verifies a row's checksum. Returns the body and the checksum.
 fn check<'a>(key: &[u8], row: &'a [u8]) -> Result<(&'a [u8], u32), &'static str> {
     let (body, checksum) = row.split_last_chunk::<CHECKSUM>().ok_or("a row is cut off")?;
     let checksum = u32::from_le_bytes(*checksum);

@@ -1,8 +1,8 @@
-//! Checks of a log store.
+//! The conformance suite for log stores.
 //!
-//! After a crash, the store must hold the result of a prefix of the writes, with at least all that
-//! were acknowledged. So the hard state (the term and the vote) is never older than the last
-//! acknowledged one, and no acknowledged entry is missing.
+//! After a crash, the store must hold the result of a prefix of the writes that includes every
+//! acknowledged write. The hard state is therefore never older than the last acknowledged one, and
+//! no acknowledged entry is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,31 +19,31 @@ use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite};
 use crate::random::Random;
 
-/// Opens a log store repeatedly on one disk, whose failures can be planned.
+/// Opens a log store repeatedly on one disk, and injects faults into the disk.
 pub trait LogFixture {
-    /// Opens the store. The log of a new store begins after `bootstrap`. The previous store was
-    /// dropped before.
+    /// Opens the store. A new store's log starts after `bootstrap`. The previous store has already
+    /// been dropped.
     ///
     /// # Errors
     ///
-    /// The errors of the store.
+    /// Any error from opening the store.
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError>;
 
-    /// Plans a crash of the machine at a later disk operation: at the next one if `operation` is 1.
-    /// This operation and all later ones fail until [`LogFixture::restart`]. Returns false if the
-    /// fixture cannot plan crashes. Then the checks that need them are skipped.
+    /// Schedules a crash at an upcoming disk operation, where 1 is the next one. That operation and
+    /// all later ones fail until [`LogFixture::restart`]. Returns false if the fixture cannot
+    /// inject crashes, in which case the checks that need them are skipped.
     fn crash_at(&mut self, operation: u64) -> bool;
 
-    /// Plans that one later disk operation fails, and no other: the next one if `operation` is 1.
-    /// Returns false if the fixture cannot plan failures.
+    /// Makes exactly one upcoming disk operation fail, where 1 is the next one. Returns false if
+    /// the fixture cannot inject errors.
     fn fail_at(&mut self, operation: u64) -> bool;
 
-    /// Restarts the machine, with or without a planned crash before. What was not synced may be
-    /// lost. The store was dropped before.
+    /// Restarts the machine, whether or not it has crashed. Unsynced data may be lost. The store
+    /// has already been dropped.
     fn restart(&mut self);
 }
 
-/// Runs all checks of a log store. `make` returns an empty disk for a seed.
+/// Runs the log store suite. `make` returns an empty disk for a seed.
 ///
 /// # Panics
 ///
@@ -99,7 +99,7 @@ fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
     }
 }
 
-/// Makes writes that do not fit the log. After each, the log must still have its three entries.
+/// Attempts invalid writes. After each one, the log must still have its three entries.
 fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     let beyond = SnapshotMeta { position: command(1, 9, 0).position(), ..bootstrap() };
     let invalid = [
@@ -239,8 +239,8 @@ impl Script {
         Script { groups, initial }
     }
 
-    /// Writes the groups until the machine crashes. Returns the states that the store may have
-    /// after the restart. `None` if the machine did not crash.
+    /// Writes the groups until the machine crashes. Returns the states that the store may recover
+    /// to, or `None` if the machine did not crash.
     fn run(&self, fixture: &mut dyn LogFixture) -> Option<Vec<Model>> {
         let Ok(mut store) = fixture.open(&bootstrap()) else {
             return Some(vec![self.initial.clone()]);
@@ -278,7 +278,7 @@ fn a_crash_at_any_operation_loses_nothing(
     }
 }
 
-/// After a crash, crashes the machine again at each operation of the next start.
+/// After a crash, crashes the machine again at each operation of the recovery.
 fn a_crash_during_recovery_loses_nothing(
     seed: u64,
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
@@ -307,8 +307,8 @@ fn a_crash_during_recovery_loses_nothing(
     }
 }
 
-/// Each operation fails once. Then the store must reject all writes, though the disk works again,
-/// and after a restart everything acknowledged must exist.
+/// Fails each operation once. The store must then reject all writes even though the disk works
+/// again, and every acknowledged write must survive a restart.
 fn after_an_error_all_writes_are_rejected_until_a_restart(
     seed: u64,
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
@@ -336,7 +336,7 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
     }
 }
 
-/// The allowed state that the store has found.
+/// Returns the allowed state that the store recovered to.
 fn find_model(allowed: &[Model], store: &dyn LogStore, context: &str) -> Model {
     let differences: Vec<_> = allowed.iter().map(|model| model.difference(store)).collect();
     match differences.iter().position(Option::is_none) {
@@ -417,7 +417,7 @@ impl Model {
         }
     }
 
-    /// Draws a valid write.
+    /// Generates a random valid write.
     fn draw(&self, random: &mut Random) -> LogWrite {
         let (first, last) = (self.first(), self.last());
         match random.below(20) {
@@ -453,7 +453,7 @@ impl Model {
             .collect()
     }
 
-    /// A difference between the model and what a store found and reads, if there is one.
+    /// Describes how the store's recovered state and entries differ from the model, if they do.
     fn difference(&self, store: &dyn LogStore) -> Option<String> {
         let found = store.recovered();
         if found.hard_state != self.hard_state {
@@ -489,7 +489,7 @@ impl Model {
         self.difference_in_entries(store)
     }
 
-    /// A difference between the entries of the model and those that a store reads, if there is one.
+    /// Describes how the store's entries differ from the model's, if they do.
     fn difference_in_entries(&self, store: &dyn LogStore) -> Option<String> {
         let reader = store.reader();
         for outside in [self.first() - 1, self.last().index.0 + 1] {
@@ -517,7 +517,7 @@ impl Model {
     }
 }
 
-/// Draws a group of writes and performs it on the model.
+/// Generates a random group of writes and applies it to the model.
 fn draw_group(model: &mut Model, random: &mut Random) -> Vec<LogWrite> {
     (0..=random.below(3))
         .map(|_| {

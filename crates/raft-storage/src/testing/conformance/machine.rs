@@ -1,4 +1,4 @@
-//! Checks of a state machine.
+//! The conformance suite for state machines.
 
 use std::sync::Arc;
 
@@ -16,22 +16,22 @@ pub trait MachineFixture {
     /// The type of the state machine.
     type Machine: StateMachine;
 
-    /// Opens the state machine. A new one begins at `bootstrap`. The previous one was dropped
-    /// before.
+    /// Opens the state machine. A new one starts at `bootstrap`. The previous one has already been
+    /// dropped.
     ///
     /// # Errors
     ///
-    /// The errors of the machine.
+    /// Any error from opening the state machine.
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Self::Machine, StorageError>;
 
-    /// Simulates the end of the process, or a crash, and a restart. The state machine was dropped
-    /// before.
+    /// Simulates a process exit or a crash, followed by a restart. The state machine has already
+    /// been dropped.
     fn restart(&mut self);
 
     /// A snapshot store for the state machine.
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore>;
 
-    /// Format and payload of the command with this number. The same number gives the same command.
+    /// Returns the format and payload of the given command. Must be deterministic.
     fn command(&self, number: u64) -> (u8, Bytes);
 
     /// Bytes that are equal if and only if the states are equal. They need not include the last
@@ -42,7 +42,7 @@ pub trait MachineFixture {
 /// The number of entries that the checks apply.
 const ENTRIES: u64 = 120;
 
-/// Runs all checks of a state machine. `make` returns an empty disk for a seed.
+/// Runs the state machine suite. `make` returns an empty disk for a seed.
 ///
 /// # Panics
 ///
@@ -104,7 +104,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
     digests: &[Vec<u8>],
 ) {
     let mut random = Random::new(seed);
-    // After a restart, the number of applied entries must be from `least` to `most`.
+    // After a restart, the number of applied entries must be in `least..=most`.
     let mut least = Index::ZERO;
     let mut most = 0;
     for run in 0..6 {
@@ -196,7 +196,7 @@ fn applied_count<M: StateMachine>(machine: &M) -> usize {
     machine.applied().position.index.0 as usize
 }
 
-/// Commands, and some no-ops and memberships.
+/// Mostly commands, with some no-ops and membership changes.
 fn entries<F: MachineFixture>(fixture: &F) -> Vec<Entry> {
     let entry = |index: u64| {
         let (kind, (format, payload)) = match index % 13 {

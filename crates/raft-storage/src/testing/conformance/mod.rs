@@ -1,7 +1,7 @@
-//! Checks that every implementation of the storage traits must pass.
+//! Conformance suites that every implementation of the storage traits must pass.
 //!
-//! The author of an implementation writes a small fixture, which opens the store and simulates
-//! crashes, and calls one function in a test:
+//! To test an implementation, write a small fixture that opens the store and simulates crashes, and
+//! call one function from a test:
 //!
 //! | trait | fixture | function |
 //! |---|---|---|
@@ -10,9 +10,9 @@
 //! | [`SnapshotStore`](crate::SnapshotStore) | [`SnapshotFixture`] | [`snapshot_store`] |
 //! | [`StateMachine`](crate::StateMachine) | [`MachineFixture`] | [`state_machine`] |
 //!
-//! The checks make random operations and compare the results with a simple model. If the fixture
+//! The suites run random operations and compare the results with a simple model. If the fixture
 //! supports it, they crash the machine at every operation. A failed check panics with a message
-//! that names the seed. The same seed gives the same run.
+//! that includes the seed, and the same seed reproduces the run.
 
 mod log;
 mod machine;
@@ -26,7 +26,7 @@ pub use machine::{MachineFixture, state_machine};
 pub use snapshots::{SnapshotFixture, snapshot_store};
 pub use state::{StateFixture, state_store};
 
-/// The position after which all logs of the checks begin.
+/// The position after which every log in the suites starts.
 fn bootstrap() -> SnapshotMeta {
     SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), NodeId(2), NodeId(3)]))
 }

@@ -1,4 +1,4 @@
-//! Checks of a snapshot store.
+//! The conformance suite for snapshot stores.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use crate::error::StorageError;
 use crate::random::Random;
 use crate::snapshot_store::{Chunk, SnapshotSource, SnapshotStore};
 
-/// Opens a snapshot store repeatedly on one disk, whose failures can be planned.
+/// Opens a snapshot store repeatedly on one disk, and injects crashes.
 pub trait SnapshotFixture {
-    /// Opens the store. The previous store was dropped before.
+    /// Opens the store. The previous store has already been dropped.
     ///
     /// # Errors
     ///
-    /// The errors of the store.
+    /// Any error from opening the store.
     fn open(&mut self) -> Result<Arc<dyn SnapshotStore>, StorageError>;
 
-    /// Plans a crash of the machine at a later disk operation: at the next one if `operation` is 1.
-    /// This operation and all later ones fail until [`SnapshotFixture::restart`]. Returns false if
-    /// the fixture cannot plan crashes.
+    /// Schedules a crash at an upcoming disk operation, where 1 is the next one. That operation and
+    /// all later ones fail until [`SnapshotFixture::restart`]. Returns false if the fixture cannot
+    /// inject crashes.
     fn crash_at(&mut self, operation: u64) -> bool;
 
-    /// Restarts the machine. What was not synced may be lost. The store was dropped before.
+    /// Restarts the machine. Unsynced data may be lost. The store has already been dropped.
     fn restart(&mut self);
 }
 
@@ -33,7 +33,7 @@ const SENDER: NodeId = NodeId(2);
 /// Name and contents of each file.
 type Contents = Vec<(String, Vec<u8>)>;
 
-/// Runs all checks of a snapshot store. `make` returns an empty disk for a seed.
+/// Runs the snapshot store suite. `make` returns an empty disk for a seed.
 ///
 /// # Panics
 ///
@@ -183,8 +183,8 @@ fn a_crash_at_any_operation_leaves_a_complete_snapshot(
     }
 }
 
-/// Makes snapshots at the indexes 1 to 5, alternately own and received ones. Sets `done` to the
-/// index of the last one that was acknowledged.
+/// Creates snapshots at indexes 1 to 5, alternating between local and received ones. Sets `done` to
+/// the index of the last acknowledged one.
 fn run(fixture: &mut dyn SnapshotFixture, done: &mut u64) -> Result<(), StorageError> {
     let store = fixture.open()?;
     for index in 1..=5 {

@@ -1,4 +1,4 @@
-//! Checks of a state store.
+//! The conformance suite for state stores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use crate::state_store::{Keyspace, Mutation, Order, StateStore, StateView};
 
 /// Opens a state store repeatedly on one disk.
 pub trait StateFixture {
-    /// Opens the store with these spaces. The previous store and its views were dropped before.
+    /// Opens the store with these keyspaces. The previous store and its views have already been
+    /// dropped.
     ///
     /// # Errors
     ///
-    /// The errors of the store.
+    /// Any error from opening the store.
     fn open(&mut self, spaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError>;
 
-    /// Simulates a crash and a restart of the machine. The store was dropped before.
+    /// Simulates a crash and a restart of the machine. The store has already been dropped.
     fn restart(&mut self);
 
     /// A snapshot store for the checkpoints.
@@ -30,13 +31,13 @@ pub trait StateFixture {
 
 const SPACES: [&str; 3] = ["one", "two", "three"];
 
-/// The key, in the first space, whose value is the number of commits so far.
+/// The key, in the first keyspace, whose value is the number of commits so far.
 const COUNTER: &[u8] = b"counter";
 
-/// The expected keys and values of each space.
+/// The expected keys and values of each keyspace.
 type Maps = Vec<BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Runs all checks of a state store. `make` returns an empty disk for a seed.
+/// Runs the state store suite. `make` returns an empty disk for a seed.
 ///
 /// # Panics
 ///
@@ -93,7 +94,7 @@ fn space_is_reclaimed_during_a_checkpoint(seed: u64, fixture: &mut dyn StateFixt
     let before = (store.checkpoint().expect("prepares"), states.len() - 1);
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
     let mut between = None;
-    // `reclaim` calls this before each of its steps, to ask whether the disk has space for it.
+    // `reclaim` calls this before each step, to ask whether the disk has room.
     let mut has_room = |_| {
         commit(&*store, &mut states, &mut random);
         if between.is_none() {
@@ -194,7 +195,7 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
     states.push(state);
 }
 
-/// Draws one of a few keys, so that keys repeat. It is never the key of the counter.
+/// Picks a random key from a small set, so that keys repeat. Never returns the counter's key.
 fn draw_key(random: &mut Random) -> Vec<u8> {
     const BYTES: [u8; 4] = [0, b'a', 0x80, 0xff];
     (0..=random.below(3)).map(|_| BYTES[random.below(4) as usize]).collect()
