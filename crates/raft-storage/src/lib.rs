@@ -14,6 +14,7 @@
 //! compile. The `testing::conformance` suite tests any implementation of these traits.
 
 mod directory;
+mod dump;
 mod encoding;
 mod error;
 pub mod files;

@@ -10,7 +10,6 @@
 //!   MemoryLog   ── write ───────────────────────▶ MemoryLogDisk
 //! ```
 
-pub(crate) mod dump;
 mod files;
 mod log;
 pub(crate) mod state;

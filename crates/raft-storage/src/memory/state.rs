@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_core::planted;
 use rpds::RedBlackTreeMapSync;
 
-use super::dump;
+use crate::dump::{self, CHUNK_BYTES, invalid_snapshot};
 use crate::error::StorageError;
 use crate::random::Random;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
@@ -117,7 +117,7 @@ impl StateStore for MemoryState {
     }
 
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        let state = dump::read(&self.names, snapshot)?;
+        let state = read_snapshot(&self.names, snapshot)?;
         let mut current = self.current();
         let mut durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "install into")?;
@@ -161,12 +161,60 @@ impl Checkpoint for MemoryCheckpoint {
         self: Box<Self>,
         sink: &mut dyn SnapshotSink,
     ) -> Result<Arc<dyn StateView>, StorageError> {
-        dump::write(&self.names, &self.state, sink)?;
+        dump::write(&self.names, self.state.rows(), sink)?;
         let mut durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "write a checkpoint of")?;
         durable.flush(&self.state, self.commits);
         Ok(Arc::new(self.state))
     }
+}
+
+/// Reads a state from a snapshot, which is either a dump or a RocksDB checkpoint.
+fn read_snapshot(
+    names: &[String],
+    snapshot: &mut dyn SnapshotSource,
+) -> Result<Spaces, StorageError> {
+    let mut state = Spaces::empty(names.len());
+    let mut take = |batch| {
+        state.perform(batch);
+        Ok(())
+    };
+    match snapshot.next_chunk(CHUNK_BYTES)? {
+        Some(first) if first.file == dump::FILE => {
+            dump::read_records(names, first, snapshot, &mut take)?
+        }
+        Some(_) => read_checkpoint(names, snapshot, &mut take)?,
+        None => return Err(invalid_snapshot("it is empty")),
+    }
+    Ok(state)
+}
+
+/// Reads the records of a RocksDB checkpoint.
+#[cfg(feature = "rocksdb")]
+fn read_checkpoint(
+    names: &[String],
+    snapshot: &mut dyn SnapshotSource,
+    take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    // Read all files, so that their checksums are verified.
+    while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
+    let directory = snapshot.directory();
+    let directory = directory
+        .ok_or_else(|| invalid_snapshot("it is RocksDB's, and lies in no real directory"))?;
+    crate::rocksdb::read_snapshot(&directory, names, take)
+}
+
+/// Fails, because a checkpoint cannot be read without RocksDB.
+#[cfg(not(feature = "rocksdb"))]
+fn read_checkpoint(
+    _: &[String],
+    _: &mut dyn SnapshotSource,
+    _: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    Err(invalid_snapshot(
+        "it was made by a member with its state in RocksDB, and this program was built without: \
+         build it with the feature `rocksdb`, or keep the state in memory on all members",
+    ))
 }
 
 /// Rejects operations of a store whose process has exited.
@@ -303,9 +351,11 @@ impl Spaces {
         self.map(space).get(key).cloned()
     }
 
-    /// All rows of one keyspace, in key order.
-    pub(super) fn all(&self, space: Keyspace) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.map(space).iter()
+    /// All rows, sorted by keyspace and key.
+    fn rows(&self) -> impl Iterator<Item = (Keyspace, &Bytes, &Bytes)> {
+        self.maps.iter().enumerate().flat_map(|(index, map)| {
+            map.iter().map(move |(key, value)| (Keyspace(index as u8), key, value))
+        })
     }
 
     fn map(&self, space: Keyspace) -> &Map {

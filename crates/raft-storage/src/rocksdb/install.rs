@@ -8,8 +8,8 @@ use std::sync::Arc;
 use super::database::{Database, RocksView, check_families, invalid_input};
 use super::directory::{self, Directory, failed};
 use super::options::{RocksOptions, Setup};
+use crate::dump;
 use crate::error::StorageError;
-use crate::memory::dump;
 use crate::snapshot_store::{Chunk, SnapshotSource};
 use crate::state_store::{Keyspace, Mutation, Order, StateView};
 

@@ -33,11 +33,11 @@
 //! store rejects all further writes.
 
 mod checkpoint;
+mod compaction;
 mod database;
 mod directory;
 mod install;
 pub mod log;
-mod merge;
 mod options;
 mod pointer;
 
@@ -50,9 +50,9 @@ use bytes::Bytes;
 use raft_core::NodeId;
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
+use self::compaction::merge;
 use self::database::{Database, RocksView, corrupt};
 use self::directory::failed;
-use self::merge::merge;
 use self::options::Setup;
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::{DirectoryId, lock};

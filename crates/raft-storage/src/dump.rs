@@ -18,7 +18,6 @@ use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::state::Spaces;
 use crate::error::StorageError;
 use crate::snapshot_store::{Chunk, SnapshotSink, SnapshotSource};
 use crate::state_store::{Keyspace, Mutation};
@@ -29,13 +28,14 @@ const MAGIC: &[u8; 8] = b"BALSAMEM";
 const FORMAT: u32 = 1;
 const END: u8 = 255;
 /// How many bytes are written to the sink, or read from the source, at a time.
-const CHUNK_BYTES: usize = 64 * 1024;
+pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 /// The minimum size of a batch of keys and values, in bytes.
 const BATCH_BYTES: usize = 1024 * 1024;
 
-pub(super) fn write(
+/// Writes a dump of `rows`, which must be sorted by keyspace and key.
+pub(crate) fn write<'a>(
     names: &[String],
-    state: &Spaces,
+    rows: impl Iterator<Item = (Keyspace, &'a Bytes, &'a Bytes)>,
     sink: &mut dyn SnapshotSink,
 ) -> Result<(), StorageError> {
     sink.begin_file(FILE)?;
@@ -47,39 +47,19 @@ pub(super) fn write(
         out.put_u32_le(name.len() as u32);
         out.put_slice(name.as_bytes());
     }
-    for space in 0..state.count() as u8 {
-        for (key, value) in state.all(Keyspace(space)) {
-            out.put_u8(space);
-            out.put_u32_le(key.len() as u32);
-            out.put_u32_le(value.len() as u32);
-            out.put_slice(key);
-            out.put_slice(value);
-            if out.len() >= CHUNK_BYTES {
-                sink.write(&out)?;
-                out.clear();
-            }
+    for (space, key, value) in rows {
+        out.put_u8(space.0);
+        out.put_u32_le(key.len() as u32);
+        out.put_u32_le(value.len() as u32);
+        out.put_slice(key);
+        out.put_slice(value);
+        if out.len() >= CHUNK_BYTES {
+            sink.write(&out)?;
+            out.clear();
         }
     }
     out.put_u8(END);
     sink.write(&out)
-}
-
-/// Reads a state from a snapshot, which is either a dump or a RocksDB checkpoint.
-pub(super) fn read(
-    names: &[String],
-    snapshot: &mut dyn SnapshotSource,
-) -> Result<Spaces, StorageError> {
-    let mut state = Spaces::empty(names.len());
-    let mut take = |batch| {
-        state.perform(batch);
-        Ok(())
-    };
-    match snapshot.next_chunk(CHUNK_BYTES)? {
-        Some(first) if first.file == FILE => read_records(names, first, snapshot, &mut take)?,
-        Some(_) => read_tables(names, snapshot, &mut take)?,
-        None => return Err(invalid_snapshot("it is empty")),
-    }
-    Ok(state)
 }
 
 /// Reads the records of a dump and passes them to `take` in batches. `first` is the first chunk of
@@ -133,34 +113,6 @@ pub(crate) fn read_records(
     Ok(())
 }
 
-/// Reads the records of a RocksDB checkpoint.
-#[cfg(feature = "rocksdb")]
-fn read_tables(
-    names: &[String],
-    snapshot: &mut dyn SnapshotSource,
-    take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
-) -> Result<(), StorageError> {
-    // Read all files, so that their checksums are verified.
-    while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
-    let directory = snapshot.directory();
-    let directory = directory
-        .ok_or_else(|| invalid_snapshot("it is RocksDB's, and lies in no real directory"))?;
-    crate::rocksdb::read_snapshot(&directory, names, take)
-}
-
-/// Fails, because a checkpoint cannot be read without RocksDB.
-#[cfg(not(feature = "rocksdb"))]
-fn read_tables(
-    _: &[String],
-    _: &mut dyn SnapshotSource,
-    _: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
-) -> Result<(), StorageError> {
-    Err(invalid_snapshot(
-        "it was made by a member with its state in RocksDB, and this program was built without: \
-         build it with the feature `rocksdb`, or keep the state in memory on all members",
-    ))
-}
-
 /// The bytes of a dump.
 struct Stream<'a> {
     bytes: BytesMut,
@@ -192,7 +144,7 @@ impl Stream<'_> {
     }
 }
 
-fn invalid_snapshot(what: &str) -> StorageError {
+pub(crate) fn invalid_snapshot(what: &str) -> StorageError {
     let source = io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     StorageError::io("install a snapshot into", "memory", source)
 }

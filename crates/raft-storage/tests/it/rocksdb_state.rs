@@ -1,6 +1,5 @@
 //! Runs the conformance suite on the RocksDB state store, and tests what is specific to it: what is
 //! durable, what a checkpoint contains, and which directories are removed.
-#![cfg(feature = "rocksdb")]
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -18,10 +17,12 @@ use raft_storage::testing::SimFiles;
 use raft_storage::testing::conformance::{StateFixture, state_store};
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
+use crate::support::{TempDir, temp_dir};
+
 /// States in a temporary directory. Closing a store writes nothing, so dropping it loses the
 /// unflushed commits.
 struct RocksStates {
-    directory: tempfile::TempDir,
+    directory: TempDir,
     /// Whether checkpoints are streamed instead of written to real directories.
     streamed: bool,
 }
@@ -43,17 +44,17 @@ impl StateFixture for RocksStates {
 
 #[test]
 fn the_state_store_passes_all_checks_with_linked_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { directory: temporary(), streamed: false }));
+    state_store(&mut |_| Box::new(RocksStates { directory: temp_dir(), streamed: false }));
 }
 
 #[test]
 fn the_state_store_passes_all_checks_with_streamed_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { directory: temporary(), streamed: true }));
+    state_store(&mut |_| Box::new(RocksStates { directory: temp_dir(), streamed: true }));
 }
 
 #[test]
 fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     put(&store, 1);
     assert_eq!(durable(&store), 0, "committed, not flushed");
@@ -68,7 +69,7 @@ fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
 
 #[test]
 fn a_checkpoint_does_not_include_later_commits() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
     for round in 0..3 {
@@ -99,7 +100,7 @@ fn a_checkpoint_does_not_include_later_commits() {
 
 #[test]
 fn reclaim_frees_the_space_of_deleted_values() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     (1..2_000).for_each(|number| put(&store, number));
     store.flush().unwrap();
@@ -124,7 +125,7 @@ fn reclaim_frees_the_space_of_deleted_values() {
 
 #[test]
 fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let key = |number: u8| Bytes::from(vec![number]);
     // Each value fills an SST block, so that equal values do not compress either.
@@ -142,7 +143,7 @@ fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
 
 #[test]
 fn files_are_merged_only_if_there_is_space() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let tables = || {
         let names = list(&directory.path().join("state/db-0000000000000001"));
@@ -168,7 +169,7 @@ fn files_are_merged_only_if_there_is_space() {
 
 #[test]
 fn a_checkpoint_links_tables() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
     (1..200).for_each(|number| put(&store, number));
@@ -195,7 +196,7 @@ fn a_checkpoint_links_tables() {
 /// descriptors to spare.
 #[test]
 fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
-    let directory = temporary();
+    let directory = temp_dir();
     let names: Vec<String> = (0..200).map(|number| format!("space-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let store = RocksState::open(&directory.path().join("state"), &names, small()).unwrap();
@@ -218,7 +219,7 @@ fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
 
 #[test]
 fn a_replaced_state_is_removed_with_its_last_view() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
     put(&store, 1);
@@ -235,7 +236,7 @@ fn a_replaced_state_is_removed_with_its_last_view() {
 
 #[test]
 fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
-    let directory = temporary();
+    let directory = temp_dir();
     let root = directory.path().join("state");
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
@@ -244,7 +245,7 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
     put(&store, 2);
     store.flush().unwrap();
     let old_database = root.join("db-0000000000000001");
-    let (saved_database, saved_pointer) = (temporary(), temporary());
+    let (saved_database, saved_pointer) = (temp_dir(), temp_dir());
     copy(&old_database, saved_database.path());
     fs::copy(root.join("current"), saved_pointer.path().join("current")).unwrap();
     store.install(&mut *snapshots.open_newest().unwrap()).unwrap();
@@ -270,7 +271,7 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
 
 #[test]
 fn incomplete_files_of_a_crash_are_removed() {
-    let directory = temporary();
+    let directory = temp_dir();
     let root = directory.path().join("state");
     // Without an identity the creation did not finish.
     for name in ["db-0000000000000001", "db-0000000000000007"] {
@@ -292,7 +293,7 @@ fn incomplete_files_of_a_crash_are_removed() {
 
 #[test]
 fn after_an_error_all_writes_are_rejected() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     put(&store, 1);
     fs::remove_dir_all(directory.path().join("state/db-0000000000000001")).unwrap();
@@ -307,7 +308,7 @@ fn after_an_error_all_writes_are_rejected() {
 /// The members of a cluster may use different stores.
 #[test]
 fn memory_and_rocksdb_read_each_others_snapshots() {
-    let directory = temporary();
+    let directory = temp_dir();
     let snapshots = snapshots(directory.path());
     let on_disk = open(directory.path());
     // More than one batch.
@@ -331,7 +332,7 @@ fn memory_and_rocksdb_read_each_others_snapshots() {
 /// of space.
 #[test]
 fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
-    let directory = temporary();
+    let directory = temp_dir();
     let snapshots = snapshots(directory.path());
     let in_memory = MemoryState::open(&MemoryDisk::new(), &SPACES).unwrap();
     let value = random_bytes(1024 * 1024);
@@ -349,7 +350,7 @@ fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
 
 #[test]
 fn an_unknown_snapshot_is_rejected_and_leaves_no_files() {
-    let directory = temporary();
+    let directory = temp_dir();
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
     let mut sink = snapshots.create().unwrap();
@@ -367,7 +368,7 @@ fn an_unknown_snapshot_is_rejected_and_leaves_no_files() {
 
 #[test]
 fn a_wrong_directory_is_rejected() {
-    let directory = temporary();
+    let directory = temp_dir();
     let root = directory.path().join("state");
     let store = open(directory.path());
     let rejected = |spaces: &[&str], config, what: &str| {
@@ -475,8 +476,4 @@ fn random_bytes(length: usize) -> Bytes {
         number as u8
     };
     (0..length).map(|_| byte()).collect()
-}
-
-fn temporary() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary directory")
 }

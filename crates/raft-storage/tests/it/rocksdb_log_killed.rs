@@ -1,16 +1,17 @@
 //! A child process writes groups to a RocksDB log, and is killed at 50 points. Each time, the log
 //! must hold everything that was acknowledged, and at most one more group.
-#![cfg(feature = "rocksdb")]
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
 use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
 use raft_storage::{LogStore, LogWrite};
+
+use crate::support::Spawner;
 
 const NAME: &str = "killed_at_50_points_the_log_holds_what_was_acknowledged";
 /// The environment variable that passes the directory to the child process.
@@ -21,10 +22,11 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
     if let Ok(directory) = std::env::var(DIRECTORY) {
         write_until_killed(Path::new(&directory));
     }
+    let spawner = Spawner::acquire();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut acknowledged = 0;
     for kill in 0..50_u64 {
-        acknowledged = write_and_kill(directory.path(), kill, acknowledged);
+        acknowledged = write_and_kill(&spawner, directory.path(), kill, acknowledged);
         let log = open(directory.path());
         let found = log.recovered();
         let group = found.hard_state.term.0;
@@ -46,14 +48,9 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
 
 /// Starts a writing child process and kills it some groups later. Returns the number of the last
 /// group that it acknowledged.
-fn write_and_kill(directory: &Path, kill: u64, before: u64) -> u64 {
-    let this = std::env::current_exe().expect("a test knows its own file");
-    let mut child = Command::new(this)
-        .args([NAME, "--exact", "--nocapture"])
-        .env(DIRECTORY, directory)
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("starts");
+fn write_and_kill(spawner: &Spawner, directory: &Path, kill: u64, before: u64) -> u64 {
+    let mut child =
+        spawner.rerun(module_path!(), NAME).env(DIRECTORY, directory).spawn().expect("starts");
     let lines = BufReader::new(child.stdout.take().expect("is piped")).lines();
     let mut child = Worker(child);
     let groups = lines.map(|line| line.expect("reads what the process says"));

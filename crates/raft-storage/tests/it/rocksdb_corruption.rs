@@ -1,5 +1,4 @@
 //! Corruption of a RocksDB state or log is detected.
-#![cfg(feature = "rocksdb")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,6 +8,8 @@ use bytes::Bytes;
 use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
 use raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
 use raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
+
+use crate::support::temp_dir;
 
 /// How many bytes of each file are flipped, one at a time.
 const FLIPS: usize = 32;
@@ -26,7 +27,7 @@ enum Outcome {
 
 #[test]
 fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = temp_dir();
     let states = make_state(directory.path());
     let outcomes = each_damage(directory.path(), |damaged| {
         let found = open_state(damaged).and_then(|store| rows(&store));
@@ -51,7 +52,7 @@ fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
 #[test]
 fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
     for is_idle in [false, true] {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = temp_dir();
         let states = make_log(directory.path(), is_idle);
         let outcomes = each_damage(directory.path(), |damaged| {
             let found = open_log(damaged).map(|log| {
@@ -101,7 +102,7 @@ fn each_damage(
     for file in &files {
         let whole = fs::read(original.join(file)).expect("reads");
         let mut try_damage = |damage, contents: Option<&[u8]>| {
-            let damaged = tempfile::tempdir().expect("a temporary directory");
+            let damaged = temp_dir();
             for other in files.iter().filter(|other| *other != file) {
                 copy_file(&damaged.path().join(other), &original.join(other));
             }

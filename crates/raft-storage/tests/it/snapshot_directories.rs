@@ -12,6 +12,8 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{Chunk, SnapshotStore, StorageError};
 
+use crate::support::temp_dir;
+
 fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta { position: Position::new(1, index), ..SnapshotMeta::default() }
 }
@@ -127,7 +129,7 @@ fn a_damaged_file_is_found_when_it_is_read() {
 
 #[test]
 fn files_put_into_the_directory_belong_to_the_snapshot() {
-    let temp = tempfile::tempdir().unwrap();
+    let temp = temp_dir();
     let elsewhere = temp.path().join("000012.sst");
     fs::write(&elsewhere, vec![7; 600_000]).unwrap();
     let files = OsFiles::new(temp.path().join("snapshots")).unwrap();
@@ -171,7 +173,7 @@ fn read_through(store: &FileSnapshots) -> Result<Vec<u8>, StorageError> {
 
 #[test]
 fn damage_between_two_snapshots_is_detected() {
-    let temp = tempfile::tempdir().unwrap();
+    let temp = temp_dir();
     let table = temp.path().join("table");
     fs::write(&table, [7; 3_000]).unwrap();
     let files = OsFiles::new(temp.path().join("snapshots")).unwrap();

@@ -200,9 +200,10 @@ mod on_rocksdb {
     use raft_storage::rocksdb::{RocksConfig, RocksState};
 
     use super::*;
+    use crate::support::{TempDir, temp_dir};
 
     struct RocksFixture {
-        directory: tempfile::TempDir,
+        directory: TempDir,
     }
 
     impl MachineFixture for RocksFixture {
@@ -232,7 +233,7 @@ mod on_rocksdb {
 
     #[test]
     fn a_correct_machine_passes() {
-        state_machine(&mut |_| RocksFixture { directory: tempfile::tempdir().unwrap() });
+        state_machine(&mut |_| RocksFixture { directory: temp_dir() });
     }
 }
 

@@ -1,5 +1,5 @@
 //! Runs the conformance suites on this crate's stores. For the RocksDB state store, see
-//! `rocksdb/state.rs`.
+//! `rocksdb_state.rs`.
 
 use std::sync::Arc;
 
@@ -13,6 +13,8 @@ use raft_storage::testing::conformance::{
 };
 use raft_storage::testing::{Failure, Outage, SimFiles};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
+
+use crate::support::{TempDir, temp_dir};
 
 /// Segments on simulated files, short enough that each run needs many of them.
 struct SimSegments {
@@ -61,7 +63,7 @@ fn the_segmented_log_passes_all_checks_when_the_process_is_killed() {
 
 /// Segments on real files.
 struct OsSegments {
-    directory: tempfile::TempDir,
+    directory: TempDir,
     seed: u64,
 }
 
@@ -89,7 +91,7 @@ impl LogFixture for OsSegments {
 #[test]
 fn the_segmented_log_passes_all_checks_on_real_files() {
     log_store(&mut |seed| {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = temp_dir();
         Box::new(OsSegments { directory, seed })
     });
 }
@@ -175,7 +177,7 @@ fn the_snapshot_store_passes_all_checks_when_the_power_fails_or_the_process_is_k
 }
 
 struct OsSnapshots {
-    directory: tempfile::TempDir,
+    directory: TempDir,
 }
 
 impl SnapshotFixture for OsSnapshots {
@@ -194,9 +196,7 @@ impl SnapshotFixture for OsSnapshots {
 
 #[test]
 fn the_snapshot_store_passes_all_checks_on_real_files() {
-    snapshot_store(&mut |_| {
-        Box::new(OsSnapshots { directory: tempfile::tempdir().expect("a temporary directory") })
-    });
+    snapshot_store(&mut |_| Box::new(OsSnapshots { directory: temp_dir() }));
 }
 
 struct MemorySnapshots(MemoryFiles);
@@ -225,7 +225,7 @@ mod on_rocksdb {
     use super::*;
 
     struct RocksLogs {
-        directory: tempfile::TempDir,
+        directory: TempDir,
     }
 
     impl LogFixture for RocksLogs {
@@ -249,8 +249,6 @@ mod on_rocksdb {
 
     #[test]
     fn the_rocksdb_log_passes_all_checks() {
-        log_store(&mut |_| {
-            Box::new(RocksLogs { directory: tempfile::tempdir().expect("a temporary directory") })
-        });
+        log_store(&mut |_| Box::new(RocksLogs { directory: temp_dir() }));
     }
 }

@@ -1,13 +1,12 @@
 //! A child process commits, flushes, and writes and installs checkpoints, and is killed at 200
 //! random points. Each time, a hash of all rows must show that the state on disk is the state after
 //! some commit. It must include everything that was reported as durable.
-#![cfg(feature = "rocksdb")]
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +15,8 @@ use raft_storage::files::OsFiles;
 use raft_storage::rocksdb::{RocksConfig, RocksState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
+
+use crate::support::Spawner;
 
 const NAME: &str = "killed_at_200_random_points_the_state_equals_a_replay";
 /// The environment variables that pass the directory and the seed to the child process.
@@ -32,13 +33,14 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
         let seed = std::env::var(SEED).expect("comes with the directory");
         run_worker(Path::new(&directory), seed.parse().expect("a number"));
     }
+    let spawner = Spawner::acquire();
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let directory = temporary.path().join("victim");
     let mut replay = Replay::new();
     let mut kills = BTreeMap::<&str, u64>::new();
     let mut last = Report::default();
     for seed in 1..=KILLS {
-        last = kill(&directory, seed, last);
+        last = kill(&spawner, &directory, seed, last);
         *kills.entry(last.activity).or_default() += 1;
         let store = open(&directory).expect("opens after any interrupted operation");
         let view = store.view();
@@ -106,9 +108,9 @@ impl Report {
 }
 
 /// Starts a process on the directory, and kills it at a point that depends on the seed.
-fn kill(directory: &Path, seed: u64, before: Report) -> Report {
+fn kill(spawner: &Spawner, directory: &Path, seed: u64, before: Report) -> Report {
     let mut last = Report { activity: "starting", installing: None, ..before };
-    let (mut worker, mut lines) = Worker::start(directory, seed);
+    let (mut worker, mut lines) = Worker::start(spawner, directory, seed);
     // The kinds of report that trigger the kill, and the most of each to wait for. With no report,
     // the child is killed soon after it starts.
     let points =
@@ -138,13 +140,11 @@ fn kill(directory: &Path, seed: u64, before: Report) -> Report {
 struct Worker(Child);
 
 impl Worker {
-    fn start(directory: &Path, seed: u64) -> (Worker, BufReader<ChildStdout>) {
-        let this = std::env::current_exe().expect("a test knows its own file");
-        let mut child = Command::new(this)
-            .args([NAME, "--exact", "--nocapture"])
+    fn start(spawner: &Spawner, directory: &Path, seed: u64) -> (Worker, BufReader<ChildStdout>) {
+        let mut child = spawner
+            .rerun(module_path!(), NAME)
             .env(DIRECTORY, directory)
             .env(SEED, seed.to_string())
-            .stdout(Stdio::piped())
             .spawn()
             .expect("starts");
         let lines = BufReader::new(child.stdout.take().expect("is piped"));

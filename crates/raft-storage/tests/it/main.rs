@@ -1,0 +1,15 @@
+//! The integration tests of the stores.
+
+mod conformance;
+mod faulty_stores;
+#[cfg(feature = "rocksdb")]
+mod rocksdb_corruption;
+#[cfg(feature = "rocksdb")]
+mod rocksdb_log_killed;
+#[cfg(feature = "rocksdb")]
+mod rocksdb_state;
+#[cfg(feature = "rocksdb")]
+mod rocksdb_state_killed;
+mod snapshot_directories;
+mod state_machine;
+mod support;
