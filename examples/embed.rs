@@ -13,7 +13,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut changes = client.watch(KeyRange::prefix("colour/"))?;
     let written = client.put("colour/leaf", "green").await?;
     client.put("colour/sky", "blue").await?;
-    let found = client.get("colour/leaf").await?.ok_or("what was just written is not there")?;
+    let found =
+        client.get("colour/leaf").await?.ok_or("the key that was just written is missing")?;
     println!("revision {}: {}", written.revision, String::from_utf8_lossy(&found.value));
     let event = changes.next().await.ok_or("the watch has ended")??;
     assert_eq!(event.kv, found);

@@ -60,7 +60,7 @@ async fn start(
 
 /// Does a linearizable read, which sees every write that any node acknowledged earlier.
 async fn colour(client: &Client) -> Result<String, Box<dyn Error>> {
-    let found = client.get("colour").await?.ok_or("an acknowledged write is not there")?;
+    let found = client.get("colour").await?.ok_or("an acknowledged write is missing")?;
     Ok(String::from_utf8_lossy(&found.value).into_owned())
 }
 

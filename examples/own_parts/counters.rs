@@ -59,8 +59,8 @@ impl Counters {
         CountersReader(Arc::clone(&self.state))
     }
 
-    fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn change_state<T>(&mut self, change: impl FnOnce(&mut State) -> T) -> T {
@@ -211,8 +211,8 @@ pub enum CounterError {
     #[error("the counter would overflow; add less")]
     Overflow,
     /// The bytes are not a valid command.
-    #[error("this is no command; make one with `add`")]
-    NoCommand,
+    #[error("invalid command; encode one with `add`")]
+    InvalidCommand,
 }
 
 /// A decoded command.
@@ -223,8 +223,8 @@ struct Command {
 
 impl Command {
     pub fn decode(mut bytes: Bytes) -> Result<Command, CounterError> {
-        let amount = bytes.try_get_u64_le().map_err(|_| CounterError::NoCommand)?;
-        let name = String::from_utf8(bytes.to_vec()).map_err(|_| CounterError::NoCommand)?;
+        let amount = bytes.try_get_u64_le().map_err(|_| CounterError::InvalidCommand)?;
+        let name = String::from_utf8(bytes.to_vec()).map_err(|_| CounterError::InvalidCommand)?;
         Ok(Command { amount, name })
     }
 }
@@ -235,8 +235,8 @@ const MAGIC: &[u8] = b"COUNTERS";
 ///
 /// ```text
 ///   magic     8 bytes  "COUNTERS"
-///   applied   position and membership of the last entry that is applied
-///   install   u8: 1 while the installation of a snapshot is not finished
+///   applied   position and membership of the last applied entry
+///   install   u8: 1 while a snapshot install is unfinished
 ///   counters  to the end, by name, each: value u64, length u32, name
 /// ```
 #[derive(Clone)]
@@ -273,7 +273,7 @@ impl State {
     /// Decodes the state.
     pub fn decode(mut bytes: Bytes) -> Result<State, DecodeError> {
         if !bytes.starts_with(MAGIC) {
-            return Err(DecodeError::Invalid("it has no counters"));
+            return Err(DecodeError::Invalid("it has the wrong magic number"));
         }
         bytes.advance(MAGIC.len());
         let mut state = State::new(take_meta(&mut bytes)?);
@@ -301,16 +301,16 @@ mod tests {
 
     #[test]
     fn a_command_is_decoded_as_it_was_encoded() {
-        let command = Command::decode(add("visits", 7)).expect("it is a command");
+        let command = Command::decode(add("visits", 7)).expect("decode command");
         assert_eq!((command.amount, command.name.as_str()), (7, "visits"));
     }
 
     #[test]
     fn invalid_commands_are_rejected() {
-        let cut_off = add("", 7).slice(..5);
+        let truncated = add("", 7).slice(..5);
         let not_text = Bytes::from_static(&[7, 0, 0, 0, 0, 0, 0, 0, 0xff]);
-        for bytes in [cut_off, not_text] {
-            assert_eq!(Command::decode(bytes).err(), Some(CounterError::NoCommand));
+        for bytes in [truncated, not_text] {
+            assert_eq!(Command::decode(bytes).err(), Some(CounterError::InvalidCommand));
         }
     }
 }

@@ -64,7 +64,7 @@ impl LogStore for FileLog {
         self.file.check()?;
         // The writes change a copy, which readers see once it is durable.
         let mut log = Log::clone(&self.durable.get());
-        if let Err(misuse) = group.iter().try_for_each(|write| log.perform(write)) {
+        if let Err(misuse) = group.iter().try_for_each(|write| log.apply(write)) {
             self.file.reject_writes();
             return Err(StorageError::io("write", self.file.describe(), io::Error::other(misuse)));
         }
@@ -135,7 +135,7 @@ enum InvalidWrite {
     Empty,
     #[error(transparent)]
     Broken(#[from] BrokenLog),
-    #[error("a purge up to {0}, which the log does not hold")]
+    #[error("a purge up to {0}, which the log does not contain")]
     NotHeld(Position),
 }
 
@@ -147,7 +147,7 @@ impl Log {
     }
 
     /// Applies one write. The log must not be used after an error.
-    pub fn perform(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
+    pub fn apply(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries)?,
@@ -204,7 +204,7 @@ impl Log {
     /// Decodes the log.
     pub fn decode(mut bytes: Bytes) -> Result<Log, DecodeError> {
         if !bytes.starts_with(MAGIC) {
-            return Err(DecodeError::Invalid("it is not a log of this program"));
+            return Err(DecodeError::Invalid("it has the wrong magic number"));
         }
         bytes.advance(MAGIC.len());
         let term = Term(bytes.try_get_u64_le()?);

@@ -1,6 +1,6 @@
 //! A replicated service with a custom state machine and a custom log store.
 //!
-//! | module | is | instead of |
+//! | Module | What it is | What it replaces |
 //! |---|---|---|
 //! | [`counters`] | a state machine: named counters | the key-value store |
 //! | [`file_log`] | a log store: the whole log in one file | segments, or RocksDB |

@@ -1,9 +1,9 @@
 //! A file that is always replaced atomically, as a whole.
 //!
 //! ```text
-//!   create NAME.new, write, sync     NAME is as it was
+//!   create NAME.new, write, sync     NAME is unchanged
 //!   rename NAME.new to NAME          atomic: the old bytes or the new ones
-//!   sync the directory                  the new ones, from now on
+//!   sync the directory               the new ones, from now on
 //! ```
 //!
 //! The last four bytes are a little-endian CRC-32C of the rest, to detect corruption on disk.
@@ -137,8 +137,8 @@ impl ReplacedFile {
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input is truncated.
-    #[error("it is cut off")]
-    CutOff,
+    #[error("it is truncated")]
+    Truncated,
     /// The input is invalid.
     #[error("{0}")]
     Invalid(&'static str),
@@ -149,20 +149,20 @@ pub enum DecodeError {
 
 impl From<TryGetError> for DecodeError {
     fn from(_: TryGetError) -> DecodeError {
-        DecodeError::CutOff
+        DecodeError::Truncated
     }
 }
 
 /// Appends length-prefixed bytes.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.put_u32_le(u32::try_from(bytes.len()).expect("nothing here has 4 GiB"));
+    out.put_u32_le(u32::try_from(bytes.len()).expect("a field is shorter than 4 GiB"));
     out.put_slice(bytes);
 }
 
 /// Reads length-prefixed bytes.
 pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
     let length = bytes.try_get_u32_le()? as usize;
-    if bytes.len() < length { Err(DecodeError::CutOff) } else { Ok(bytes.split_to(length)) }
+    if bytes.len() < length { Err(DecodeError::Truncated) } else { Ok(bytes.split_to(length)) }
 }
 
 /// Appends a position and its membership: term u64, index u64, membership format u8, length u32,

@@ -130,8 +130,8 @@ impl MachineFixture for Disk {
     }
 
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore> {
-        let directory = self.files.directory("snapshots").expect("the directory is made");
-        Arc::new(FileSnapshots::open(directory).expect("the snapshots open"))
+        let directory = self.files.directory("snapshots").expect("create directory");
+        Arc::new(FileSnapshots::open(directory).expect("open snapshot store"))
     }
 
     fn command(&self, number: u64) -> (u8, Bytes) {
@@ -188,16 +188,17 @@ fn the_suite_detects_counters_that_never_sync_their_directory() {
 fn each_flipped_byte_of_a_file_is_found() {
     let bootstrap = SnapshotMeta::default();
     let files = SimFiles::new(1);
-    let mut log = FileLog::open(Arc::new(files.clone()), bootstrap.clone()).expect("opens");
+    let mut log = FileLog::open(Arc::new(files.clone()), bootstrap.clone()).expect("open store");
     log.write(&[raft_storage::LogWrite::HardState(raft_core::HardState::default())])
-        .expect("writes");
-    let mut counters = Counters::open(Arc::new(files.clone()), bootstrap.clone()).expect("opens");
-    counters.flush().expect("flushes");
+        .expect("write to log");
+    let mut counters =
+        Counters::open(Arc::new(files.clone()), bootstrap.clone()).expect("open store");
+    counters.flush().expect("flush state");
     drop(log);
     for name in ["log", "counters"] {
-        let bytes = files.contents(name).expect("it was written");
+        let bytes = files.contents(name).expect("read file");
         for (offset, byte) in bytes.iter().enumerate() {
-            files.damage(name, offset as u64, &[byte ^ 1]).expect("it is there");
+            files.damage(name, offset as u64, &[byte ^ 1]).expect("overwrite file");
             let files: Arc<dyn Files> = Arc::new(files.clone());
             let error = match name {
                 "log" => FileLog::open(files, bootstrap.clone()).err(),
@@ -206,6 +207,6 @@ fn each_flipped_byte_of_a_file_is_found() {
             let is_reported = matches!(error, Some(StorageError::Corrupt { .. }));
             assert!(is_reported, "byte {offset} of {name}: {error:?}");
         }
-        files.damage(name, 0, &bytes).expect("it is there");
+        files.damage(name, 0, &bytes).expect("overwrite file");
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 #[test]
 fn a_counter_keeps_its_value_over_a_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     for expected in [[5, 5, 6], [11, 11, 12]] {
         let lines = run_in(directory.path(), env!("CARGO_BIN_EXE_counter"));
         let [written, read, without] = expected;
@@ -51,8 +51,8 @@ fn run(program: &str) -> Vec<String> {
 }
 
 fn run_in(directory: &Path, program: &str) -> Vec<String> {
-    let output = Command::new(program).current_dir(directory).output().expect("it starts");
+    let output = Command::new(program).current_dir(directory).output().expect("run example");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program}: {}\n{errors}", output.status);
-    String::from_utf8(output.stdout).expect("it is text").lines().map(str::to_owned).collect()
+    String::from_utf8(output.stdout).expect("stdout is UTF-8").lines().map(str::to_owned).collect()
 }

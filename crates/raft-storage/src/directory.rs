@@ -121,7 +121,7 @@ pub(crate) fn lock(files: &dyn Files) -> Result<Box<dyn Lock>, StorageError> {
     files.lock(LOCK).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => StorageError::Rejected {
             directory: files.describe(""),
-            why: "another process uses it; stop that one first".to_owned(),
+            why: "another process uses it; stop that process first".to_owned(),
         },
         _ => StorageError::io("lock", files.describe(LOCK), error),
     })
@@ -153,21 +153,21 @@ fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, 
         return Err(corrupt("its checksum does not match"));
     }
     let Some(mut rest) = body.strip_prefix(MAGIC).filter(|rest| rest.len() >= 4) else {
-        return Err(corrupt("it is no identity of a Balsa directory"));
+        return Err(corrupt("it is not a Balsa identity file"));
     };
     let format = rest.get_u32_le();
     if format != DirectoryId::FORMAT {
         return Err(StorageError::Rejected {
             directory,
             why: format!(
-                "its format is {format} and this version reads only {}; \
+                "its format is {format}, but this version reads only format {}; \
                  run the version that wrote it",
                 DirectoryId::FORMAT
             ),
         });
     }
     if bytes.len() != LENGTH {
-        return Err(corrupt("its length does not fit its format"));
+        return Err(corrupt("its length is wrong for its format"));
     }
     Ok(DirectoryId {
         storage_id: rest.get_u64_le(),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_flipped_bit_is_detected() {
         let whole = encode(&ID);
         for bit in 0..whole.len() * 8 {
             let mut bytes = whole.clone();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_rejected_and_not_called_corrupt() {
+    fn an_unknown_format_is_not_reported_as_corruption() {
         // The identity of a later format may be longer.
         for (format, additional) in [(1, ""), (3, "another field")] {
             let mut bytes = encode(&ID);

@@ -5,8 +5,8 @@
 //! ```text
 //!   magic      8 bytes  "BALSAMEM"
 //!   format     u32      1
-//!   spaces     u32      then the name of each: length u32, bytes
-//!   records    each: space u8, key length u32, value length u32, key, value
+//!   keyspaces  u32      then the name of each: length u32, bytes
+//!   records    each: keyspace u8, key length u32, value length u32, key, value
 //!   end        u8       255
 //! ```
 //!
@@ -47,8 +47,8 @@ pub(crate) fn write<'a>(
         out.put_u32_le(name.len() as u32);
         out.put_slice(name.as_bytes());
     }
-    for (space, key, value) in rows {
-        out.put_u8(space.0);
+    for (keyspace, key, value) in rows {
+        out.put_u8(keyspace.0);
         out.put_u32_le(key.len() as u32);
         out.put_u32_le(value.len() as u32);
         out.put_slice(key);
@@ -72,12 +72,12 @@ pub(crate) fn read_records(
 ) -> Result<(), StorageError> {
     let mut stream = Stream { bytes: BytesMut::from(&first.bytes[..]), snapshot };
     if stream.take(MAGIC.len())? != MAGIC[..] {
-        return Err(invalid_snapshot("it was made by another kind of store"));
+        return Err(invalid_snapshot("it was written by another kind of store"));
     }
     let format = stream.number()?;
     if format != FORMAT {
         return Err(invalid_snapshot(&format!(
-            "its format is {format}; this version knows {FORMAT}"
+            "its format is {format}, but this version reads only format {FORMAT}"
         )));
     }
     let mut found = Vec::new();
@@ -86,22 +86,24 @@ pub(crate) fn read_records(
         found.push(stream.take(length as usize)?);
     }
     if !found.iter().eq(names.iter().map(String::as_bytes)) {
-        return Err(invalid_snapshot("it holds other spaces"));
+        return Err(invalid_snapshot("it has different keyspaces"));
     }
     let (mut batch, mut bytes) = (Vec::new(), 0);
     loop {
-        let space = stream.take(1)?[0];
-        if space == END {
+        let keyspace = stream.take(1)?[0];
+        if keyspace == END {
             break;
         }
-        if usize::from(space) >= names.len() {
-            return Err(invalid_snapshot(&format!("a record names the unknown space {space}")));
+        if usize::from(keyspace) >= names.len() {
+            return Err(invalid_snapshot(&format!(
+                "a record refers to the unknown keyspace {keyspace}"
+            )));
         }
         let key_length = stream.number()? as usize;
         let value_length = stream.number()? as usize;
         bytes += key_length + value_length;
         let (key, value) = (stream.take(key_length)?, stream.take(value_length)?);
-        batch.push(Mutation::Put(Keyspace(space), key, value));
+        batch.push(Mutation::Put(Keyspace(keyspace), key, value));
         if bytes >= BATCH_BYTES {
             take(std::mem::take(&mut batch))?;
             bytes = 0;
@@ -137,7 +139,7 @@ impl Stream<'_> {
     fn read(&mut self) -> Result<bool, StorageError> {
         let Some(chunk) = self.snapshot.next_chunk(CHUNK_BYTES)? else { return Ok(false) };
         if chunk.file != FILE {
-            return Err(invalid_snapshot(&format!("it holds a file named {:?}", chunk.file)));
+            return Err(invalid_snapshot(&format!("it has an unexpected file {:?}", chunk.file)));
         }
         self.bytes.extend_from_slice(&chunk.bytes);
         Ok(true)

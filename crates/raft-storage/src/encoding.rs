@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
     /// Reads a term. Rejects terms above [`Term::LAST`], so that incrementing cannot overflow.
     pub(crate) fn term(&mut self) -> Result<Term, &'static str> {
         let term = Term(self.u64()?);
-        if term > Term::LAST { Err("it holds a term above the last valid one") } else { Ok(term) }
+        if term > Term::LAST { Err("it holds a term above the maximum") } else { Ok(term) }
     }
 
     /// Reads a position. Rejects indexes above [`Index::LAST`], so that incrementing cannot
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn position(&mut self) -> Result<Position, &'static str> {
         let (term, index) = (self.term()?, Index(self.u64()?));
         if index > Index::LAST {
-            return Err("it holds an index above the last valid one");
+            return Err("it holds an index above the maximum");
         }
         Ok(Position { term, index })
     }

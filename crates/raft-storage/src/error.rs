@@ -54,7 +54,7 @@ pub enum StorageError {
         why: String,
     },
     /// The requested item was not found, such as a purged entry or an unknown snapshot.
-    #[error("{what} is not there")]
+    #[error("{what} not found")]
     Missing {
         /// What was requested.
         what: String,
@@ -64,7 +64,7 @@ pub enum StorageError {
 impl StorageError {
     /// The advice to an operator whose member has corrupt files.
     pub const REPLACE_MEMBER: &'static str =
-        "remove this member from the cluster and add it anew with an empty directory";
+        "remove this member from the cluster and add it again with an empty directory";
 
     /// Wraps an I/O error with the operation and the file.
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
@@ -74,7 +74,7 @@ impl StorageError {
     /// The error that a store returns for every write after a failed one.
     pub fn rejected_after_error(file: impl Into<String>) -> StorageError {
         let source = io::Error::other(
-            "an earlier write failed, so what is on the disk is unknown; restart the node",
+            "an earlier write failed, so the state of the disk is unknown; restart the node",
         );
         StorageError::io("write", file, source)
     }

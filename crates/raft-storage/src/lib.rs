@@ -1,17 +1,20 @@
-//! Storage for Raft: what a node keeps on its disks, as small traits, with implementations and a
-//! public conformance suite.
+//! Storage for Raft: small traits for what a node keeps on disk, their implementations, and
+//! conformance suites for your own.
 //!
-//! | trait | stores | implementations |
+//! | Trait | Stores | Implementations |
 //! |---|---|---|
 //! | [`LogStore`] | the log, the term and the vote | [`memory`], [`segments`], `rocksdb::log` |
-//! | [`SnapshotStore`] | snapshots, the node's own and received ones | [`snapshots`] |
-//! | [`StateStore`] | keys and values in key order, for a state machine | [`memory`], `rocksdb` |
-//! | [`StateMachine`] | the replicated state | `kv-statemachine`, or the user's |
+//! | [`SnapshotStore`] | local and received snapshots | [`snapshots`] |
+//! | [`StateStore`] | an ordered map, for a state machine | [`memory`], `rocksdb` |
+//! | [`StateMachine`] | the replicated state | provided by the application |
 //!
-//! Segments and snapshots use the file system through the small trait [`files::Files`]. Its
-//! simulated implementation loses what was not synced, so that crashes can be tested. The module
-//! `rocksdb` belongs to the feature of that name, which is on by default and takes minutes to
-//! compile. The `testing::conformance` suite tests any implementation of these traits.
+//! Segments and snapshots access the file system through the [`files::Files`] trait, so that tests
+//! can substitute one that loses unsynced data in a crash.
+//!
+//! # Features
+//!
+//! - `rocksdb`: the `rocksdb` module. RocksDB takes minutes to compile.
+//! - `testing`: the `testing` module, with the simulated file system and the conformance suites.
 
 mod directory;
 mod dump;

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use crate::memory::state::{Durable, Spaces};
+use crate::memory::state::{Durable, Keyspaces};
 
 /// A storage bug that a real system had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Writes to the log are reported as durable without a sync (etcd#14143).
     SkipsSync,
-    /// The spaces of the state are flushed one at a time, so that the applied index may be durable
-    /// and the data not (measured on RocksDB without `atomic_flush`).
+    /// The keyspaces are flushed one at a time, so the applied index may be durable while the data
+    /// is not (measured on RocksDB without `atomic_flush`).
     FlushesByParts,
 }
 
@@ -38,7 +38,7 @@ impl Bug {
 
 impl Durable {
     /// [`Bug::FlushesByParts`]: makes only the first keyspace of a state durable.
-    pub(crate) fn flush_first_keyspace(&mut self, state: &Spaces, commits: u64) {
+    pub(crate) fn flush_first_keyspace(&mut self, state: &Keyspaces, commits: u64) {
         match &mut self.state {
             Some(durable) => Arc::make_mut(&mut durable.maps)[0] = state.maps[0].clone(),
             None => self.flush(state, commits),

@@ -53,7 +53,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn flush(&mut self) -> Result<(), StorageError>;
 
     /// Does a small amount of background work while there are no entries to apply, and returns
@@ -62,7 +62,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn idle(&mut self) -> Result<bool, StorageError> {
         Ok(false)
     }
@@ -93,7 +93,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn finish_install(&mut self) -> Result<(), StorageError>;
 }
 

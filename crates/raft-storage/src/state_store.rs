@@ -31,13 +31,13 @@ pub trait StateView: Send + Sync {
     /// # Errors
     ///
     /// If an I/O operation fails.
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Iterates over the keys from `start` (inclusive) to `end` (exclusive), or to the end of the
     /// keyspace if `end` is `None`.
     fn scan<'a>(
         &'a self,
-        space: Keyspace,
+        keyspace: Keyspace,
         start: &[u8],
         end: Option<&[u8]>,
         order: Order,
@@ -45,8 +45,8 @@ pub trait StateView: Send + Sync {
 
     /// A cheap, rough estimate of the on-disk size of a key range, in bytes. Always 0 for an
     /// in-memory state.
-    fn disk_bytes(&self, space: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
-        let _ = (space, start, end);
+    fn disk_bytes(&self, keyspace: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
+        let _ = (keyspace, start, end);
         0
     }
 }
@@ -72,14 +72,14 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError>;
 
     /// Makes all commits so far durable, atomically across keyspaces.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn flush(&self) -> Result<(), StorageError>;
 
     /// The value that a key would have if the node crashed now.
@@ -87,7 +87,7 @@ pub trait StateStore: Send + Sync {
     /// # Errors
     ///
     /// If an I/O operation fails.
-    fn durable_get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+    fn durable_get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Prepares a checkpoint of the state as of the last commit, for another thread to write.
     ///
@@ -102,7 +102,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If the snapshot is not from a state store or an I/O operation fails. The error is final.
+    /// If the snapshot is not from a state store or an I/O operation fails. The error is fatal.
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
     /// Whether the state is marked as installing.
@@ -112,7 +112,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is final.
+    /// If an I/O operation fails. The error is fatal.
     fn finish_install(&self) -> Result<(), StorageError>;
 
     /// Incrementally frees the disk space of overwritten and deleted values, while commits, reads

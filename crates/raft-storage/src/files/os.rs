@@ -237,7 +237,7 @@ impl DiskSpace {
 const STEP_BYTES: u64 = 1024 * 1024;
 
 /// The delay after each step, which limits the rate to 128 MB/s.
-const PAUSE: Duration = Duration::from_millis(8);
+const STEP_DELAY: Duration = Duration::from_millis(8);
 
 /// Limits on the queue of removed files, in total bytes and in files (each holds a file
 /// descriptor). Beyond these limits, space is freed immediately.
@@ -316,12 +316,12 @@ impl RemovedFile {
                 left -= STEP_BYTES;
                 // On failure, the space is freed when the file is closed.
                 let _ = self.file.set_len(left);
-                thread::sleep(PAUSE);
+                thread::sleep(STEP_DELAY);
             }
         }
         drop(self.file);
         // The rest was freed at once. Sleep for as long as small steps would have taken.
-        thread::sleep(PAUSE * u32::try_from(left / STEP_BYTES).unwrap_or(u32::MAX));
+        thread::sleep(STEP_DELAY * u32::try_from(left / STEP_BYTES).unwrap_or(u32::MAX));
     }
 
     /// Waits for the last reader to finish. Returns false on timeout, or if the readers are
@@ -330,7 +330,7 @@ impl RemovedFile {
         let Some(handle) = &self.handle else { return false };
         (0..READER_CHECKS).any(|check| {
             if check > 0 {
-                thread::sleep(PAUSE);
+                thread::sleep(STEP_DELAY);
             }
             Arc::strong_count(handle) == 1
         })
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn the_space_of_a_file_system_is_known() {
+    fn disk_space_is_reported() {
         let temp = tempfile::tempdir().unwrap();
         let space = DiskSpace::at(temp.path()).unwrap();
         assert!(space.total_bytes > 0 && space.free_bytes <= space.total_bytes, "{space:?}");

@@ -47,7 +47,7 @@ impl LogStore for MemoryLog {
         }
         let mut contents = self.disk.lock();
         for write in group {
-            if let Err(error) = contents.perform(self.incarnation, write) {
+            if let Err(error) = contents.apply(self.incarnation, write) {
                 self.failed = true;
                 return Err(error);
             }
@@ -152,7 +152,7 @@ impl MemoryLogDisk {
 
 impl Contents {
     /// Applies one write on behalf of a store.
-    fn perform(&mut self, incarnation: u64, write: &LogWrite) -> Result<(), StorageError> {
+    fn apply(&mut self, incarnation: u64, write: &LogWrite) -> Result<(), StorageError> {
         self.writes += 1;
         if self.crash_at.is_some_and(|at| self.writes >= at) {
             self.crashed = true;
@@ -162,7 +162,7 @@ impl Contents {
             return Err(StorageError::io("write", "memory", source));
         }
         let log = self.log.as_mut().expect("opening a store creates the log");
-        log.perform(write)
+        log.apply(write)
     }
 }
 
@@ -181,13 +181,16 @@ impl Log {
         self.entries.get(skipped..).unwrap_or_default()
     }
 
-    fn perform(&mut self, write: &LogWrite) -> Result<(), StorageError> {
+    fn apply(&mut self, write: &LogWrite) -> Result<(), StorageError> {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries)?,
             LogWrite::Purge(meta) => {
                 if !self.summary.holds(meta.position) {
-                    return Err(invalid_input(format!("the log does not hold {}", meta.position)));
+                    return Err(invalid_input(format!(
+                        "the log does not contain {}",
+                        meta.position
+                    )));
                 }
                 let gone = meta.position.index.distance_from(self.summary.base().index) as usize;
                 self.entries.drain(..gone);

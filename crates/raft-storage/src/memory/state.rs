@@ -24,7 +24,7 @@ pub struct MemoryState {
 }
 
 struct Current {
-    state: Spaces,
+    state: Keyspaces,
     /// How many commits of this store the state includes.
     commits: u64,
 }
@@ -36,16 +36,16 @@ impl MemoryState {
     /// # Errors
     ///
     /// [`StorageError::Rejected`] if the disk was written with a different number of keyspaces.
-    pub fn open(disk: &MemoryDisk, spaces: &[&str]) -> Result<MemoryState, StorageError> {
+    pub fn open(disk: &MemoryDisk, keyspaces: &[&str]) -> Result<MemoryState, StorageError> {
         let mut durable = disk.lock();
-        let state = durable.state.clone().unwrap_or_else(|| Spaces::empty(spaces.len()));
-        if state.count() != spaces.len() {
+        let state = durable.state.clone().unwrap_or_else(|| Keyspaces::empty(keyspaces.len()));
+        if state.count() != keyspaces.len() {
             return Err(StorageError::Rejected {
                 directory: "memory".to_owned(),
                 why: format!(
-                    "it was written with {} spaces, not {}; open it with the same ones",
+                    "it was written with {} keyspaces, not {}; open it with the same ones",
                     state.count(),
-                    spaces.len()
+                    keyspaces.len()
                 ),
             });
         }
@@ -53,7 +53,7 @@ impl MemoryState {
         durable.commits = 0;
         let incarnation = durable.incarnation;
         drop(durable);
-        let names = Arc::new(spaces.iter().map(|name| (*name).to_owned()).collect());
+        let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let current = Mutex::new(Current { state, commits: 0 });
         Ok(MemoryState { disk: disk.clone(), names, incarnation, current })
     }
@@ -73,19 +73,19 @@ impl StateStore for MemoryState {
         let mut durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "commit")?;
         let count = current.state.count();
-        let known = |space: &Keyspace| usize::from(space.0) < count;
+        let known = |keyspace: &Keyspace| usize::from(keyspace.0) < count;
         if !batch.iter().all(|mutation| match mutation {
-            Mutation::Put(space, ..) | Mutation::Delete(space, _) => known(space),
+            Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _) => known(keyspace),
         }) {
             let source = io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("a mutation names a space beyond the {count} that were opened"),
+                format!("a mutation refers to an unknown keyspace; the store has {count}"),
             );
             return Err(StorageError::io("commit to", "memory", source));
         }
-        current.state.perform(batch);
+        current.state.apply(batch);
         current.commits += 1;
-        if durable.draws_early_flush() {
+        if durable.should_flush_early() {
             durable.flush_early(&current.state, current.commits);
         }
         Ok(())
@@ -99,10 +99,10 @@ impl StateStore for MemoryState {
         Ok(())
     }
 
-    fn durable_get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn durable_get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "read")?;
-        Ok(durable.state.as_ref().and_then(|state| state.value(space, key)))
+        Ok(durable.state.as_ref().and_then(|state| state.value(keyspace, key)))
     }
 
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError> {
@@ -134,7 +134,7 @@ impl StateStore for MemoryState {
 
     fn finish_install(&self) -> Result<(), StorageError> {
         let mut durable = self.disk.lock();
-        check_incarnation(&durable, self.incarnation, "finish an installation in")?;
+        check_incarnation(&durable, self.incarnation, "finish an install in")?;
         durable.installing = false;
         Ok(())
     }
@@ -152,7 +152,7 @@ struct MemoryCheckpoint {
     disk: MemoryDisk,
     names: Arc<Vec<String>>,
     incarnation: u64,
-    state: Spaces,
+    state: Keyspaces,
     commits: u64,
 }
 
@@ -173,10 +173,10 @@ impl Checkpoint for MemoryCheckpoint {
 fn read_snapshot(
     names: &[String],
     snapshot: &mut dyn SnapshotSource,
-) -> Result<Spaces, StorageError> {
-    let mut state = Spaces::empty(names.len());
+) -> Result<Keyspaces, StorageError> {
+    let mut state = Keyspaces::empty(names.len());
     let mut take = |batch| {
-        state.perform(batch);
+        state.apply(batch);
         Ok(())
     };
     match snapshot.next_chunk(CHUNK_BYTES)? {
@@ -199,8 +199,9 @@ fn read_checkpoint(
     // Read all files, so that their checksums are verified.
     while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
     let directory = snapshot.directory();
-    let directory = directory
-        .ok_or_else(|| invalid_snapshot("it is RocksDB's, and lies in no real directory"))?;
+    let directory = directory.ok_or_else(|| {
+        invalid_snapshot("it is a RocksDB checkpoint, but is not in a real directory")
+    })?;
     crate::rocksdb::read_snapshot(&directory, names, take)
 }
 
@@ -212,8 +213,8 @@ fn read_checkpoint(
     _: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     Err(invalid_snapshot(
-        "it was made by a member with its state in RocksDB, and this program was built without: \
-         build it with the feature `rocksdb`, or keep the state in memory on all members",
+        "it is a RocksDB checkpoint, but this binary was built without RocksDB: \
+         build it with the `rocksdb` feature, or keep the state in memory on all members",
     ))
 }
 
@@ -226,7 +227,7 @@ fn check_incarnation(
     if durable.incarnation == incarnation {
         return Ok(());
     }
-    let source = io::Error::other("the process that opened this store has ended");
+    let source = io::Error::other("the process that opened this store has exited");
     Err(StorageError::io(operation, "memory", source))
 }
 
@@ -243,7 +244,7 @@ pub struct MemoryDisk {
 #[derive(Default)]
 pub(crate) struct Durable {
     /// `None` before the first flush.
-    pub(crate) state: Option<Spaces>,
+    pub(crate) state: Option<Keyspaces>,
     /// How many commits of the open store the state includes.
     pub(super) commits: u64,
     /// Set by [`StateStore::install`], cleared by [`StateStore::finish_install`].
@@ -279,21 +280,21 @@ impl MemoryDisk {
 
 impl Durable {
     /// Makes a state durable, unless a later state is already durable.
-    pub(crate) fn flush(&mut self, state: &Spaces, commits: u64) {
+    pub(crate) fn flush(&mut self, state: &Keyspaces, commits: u64) {
         if self.state.is_none() || commits > self.commits {
             self.state = Some(state.clone());
             self.commits = commits;
         }
     }
 
-    /// Makes a state durable although nobody called [`Durable::flush`], as a real disk may do.
-    pub(super) fn flush_early(&mut self, state: &Spaces, commits: u64) {
+    /// Makes a state durable without an explicit flush, as a real store may.
+    pub(super) fn flush_early(&mut self, state: &Keyspaces, commits: u64) {
         planted!(FlushesByParts, return self.flush_first_keyspace(state, commits));
         self.flush(state, commits);
     }
 
     /// Randomly decides whether the current commit becomes durable without a flush.
-    pub(super) fn draws_early_flush(&mut self) -> bool {
+    pub(super) fn should_flush_early(&mut self) -> bool {
         self.random.as_mut().is_some_and(|random| random.one_in(EARLY_FLUSH_ODDS))
     }
 }
@@ -303,14 +304,14 @@ type Map = RedBlackTreeMapSync<Bytes, Bytes>;
 /// All keyspaces of a state, each a persistent map. Clones are cheap and independent, and a
 /// mutation takes O(log n).
 #[derive(Clone)]
-pub(crate) struct Spaces {
+pub(crate) struct Keyspaces {
     pub(crate) maps: Arc<Vec<Map>>,
     bytes: u64,
 }
 
-impl Spaces {
-    pub(super) fn empty(count: usize) -> Spaces {
-        Spaces { maps: Arc::new(vec![Map::new_sync(); count]), bytes: 0 }
+impl Keyspaces {
+    pub(super) fn empty(count: usize) -> Keyspaces {
+        Keyspaces { maps: Arc::new(vec![Map::new_sync(); count]), bytes: 0 }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -322,22 +323,22 @@ impl Spaces {
         self.bytes
     }
 
-    pub(super) fn perform(&mut self, batch: Vec<Mutation>) {
+    pub(super) fn apply(&mut self, batch: Vec<Mutation>) {
         let maps = Arc::make_mut(&mut self.maps);
         for mutation in batch {
             match mutation {
-                Mutation::Put(space, key, value) => {
+                Mutation::Put(keyspace, key, value) => {
                     // Copy the bytes, which may be a small slice of a large buffer.
                     let (key, value) = (owned(&key), owned(&value));
-                    let map = &mut maps[usize::from(space.0)];
+                    let map = &mut maps[usize::from(keyspace.0)];
                     if let Some(old) = map.get(&key) {
                         self.bytes -= size(&key, old);
                     }
                     self.bytes += size(&key, &value);
                     map.insert_mut(key, value);
                 }
-                Mutation::Delete(space, key) => {
-                    let map = &mut maps[usize::from(space.0)];
+                Mutation::Delete(keyspace, key) => {
+                    let map = &mut maps[usize::from(keyspace.0)];
                     if let Some(old) = map.get(&key) {
                         self.bytes -= size(&key, old);
                         map.remove_mut(&key);
@@ -347,8 +348,8 @@ impl Spaces {
         }
     }
 
-    pub(super) fn value(&self, space: Keyspace, key: &[u8]) -> Option<Bytes> {
-        self.map(space).get(key).cloned()
+    pub(super) fn value(&self, keyspace: Keyspace, key: &[u8]) -> Option<Bytes> {
+        self.map(keyspace).get(key).cloned()
     }
 
     /// All rows, sorted by keyspace and key.
@@ -358,19 +359,19 @@ impl Spaces {
         })
     }
 
-    fn map(&self, space: Keyspace) -> &Map {
-        &self.maps[usize::from(space.0)]
+    fn map(&self, keyspace: Keyspace) -> &Map {
+        &self.maps[usize::from(keyspace.0)]
     }
 }
 
-impl StateView for Spaces {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.value(space, key))
+impl StateView for Keyspaces {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.value(keyspace, key))
     }
 
     fn scan<'a>(
         &'a self,
-        space: Keyspace,
+        keyspace: Keyspace,
         start: &[u8],
         end: Option<&[u8]>,
         order: Order,
@@ -379,7 +380,7 @@ impl StateView for Spaces {
             return Box::new(std::iter::empty());
         }
         let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(owned(end)));
-        let found = self.map(space).range((Bound::Included(owned(start)), end));
+        let found = self.map(keyspace).range((Bound::Included(owned(start)), end));
         let copy = |(key, value): (&Bytes, &Bytes)| Ok((key.clone(), value.clone()));
         match order {
             Order::Ascending => Box::new(found.map(copy)),

@@ -4,9 +4,9 @@
 //! memtables. Checkpointing the state as of a given commit therefore takes three steps:
 //!
 //! ```text
-//!   pin        close the buffers and begin to write them         the apply thread, quick
-//!   commits    go to new buffers                                 the apply thread
-//!   capture    wait for the writing, then link the files         another thread
+//!   pin        seal the memtables and start flushing them        the apply thread, fast
+//!   commits    go to new memtables                               the apply thread
+//!   capture    wait for the flush, then link the SST files       another thread
 //! ```
 //!
 //! The new memtables must not be flushed before the capture. These operations therefore capture
@@ -100,11 +100,10 @@ impl PinnedState {
     }
 
     fn link_files(&self) -> Result<Directory, StorageError> {
-        while self.database.waiting_buffers()? > 0 {
+        while self.database.immutable_memtables()? > 0 {
             if self.database.background_errors()? > self.errors_before {
-                let what = "its buffers could not be written out; RocksDB's journal, the file LOG \
-                            beside, says why"
-                    .to_owned();
+                let what =
+                    "its memtables could not be flushed; see RocksDB's LOG file there".to_owned();
                 return Err(invalid_input("flush", self.database.directory(), what));
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -30,11 +30,11 @@ struct KeyRange {
 /// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
 /// the disk space that the step needs, and the compaction stops if it returns false. Returns
 /// whether everything was compacted.
-pub(super) fn merge(
+pub(super) fn compact(
     database: &Database,
     has_room: &mut dyn FnMut(u64) -> bool,
 ) -> Result<bool, StorageError> {
-    if !has_room(database.buffered_bytes()?) {
+    if !has_room(database.memtable_bytes()?) {
         return Ok(false);
     }
     // Recent tombstones are only in the memtables.
@@ -48,26 +48,24 @@ pub(super) fn merge(
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
             // The compaction may also flush what has been committed since.
-            let largest = database.largest_merge(name, &database.files()?)?;
-            if !has_room(largest + database.buffered_bytes()?) {
+            let largest = database.largest_compaction(name, &database.files()?)?;
+            if !has_room(largest + database.memtable_bytes()?) {
                 return Ok(false);
             }
             database.rocks().compact_range_cf_opt(family, from, to, &options);
             // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
-                let what = "its files could not be merged; RocksDB's journal, the file LOG \
-                            beside, says why"
-                    .to_owned();
-                return Err(invalid_input("merge", database.directory(), what));
+                let what = "the compaction failed; see RocksDB's LOG file there".to_owned();
+                return Err(invalid_input("compact", database.directory(), what));
             }
         }
     }
     Ok(true)
 }
 
-fn files_of(database: &Database, space: &str) -> Result<Vec<LiveFile>, StorageError> {
+fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, StorageError> {
     let mut files = database.files()?;
-    files.retain(|file| file.column_family_name == space);
+    files.retain(|file| file.column_family_name == keyspace);
     Ok(files)
 }
 
@@ -82,7 +80,7 @@ fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
     for end in ends {
         // The smallest key that is greater than `end`.
         let next = [&end[..], &[0]].concat();
-        key_ranges.last_mut().expect("there is one").to = Some(end);
+        key_ranges.last_mut().expect("key_ranges is not empty").to = Some(end);
         key_ranges.push(KeyRange { from: Some(next), to: None });
     }
     key_ranges
@@ -94,32 +92,32 @@ impl Database {
     /// write.
     pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         if free_bytes >= self.setup.ample_bytes() {
-            return self.allow_merges(true).map(|()| 0);
+            return self.allow_compactions(true).map(|()| 0);
         }
         let files = self.files()?;
         let mut largest = 0;
         for name in self.names.iter() {
-            largest = largest.max(self.largest_merge(name, &files)?);
+            largest = largest.max(self.largest_compaction(name, &files)?);
         }
-        let largest = largest * self.setup.max_parallel_merges() + self.buffered_bytes()?;
+        let largest = largest * self.setup.max_parallel_compactions() + self.memtable_bytes()?;
         // Running compactions have already written part of what they need.
         let written = self.temporary_bytes()?;
         // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
-        let margin = if *self.merges_allowed() { 0 } else { self.setup.buffer_bytes() };
-        self.allow_merges(largest + margin <= free_bytes.saturating_add(written))?;
+        let margin = if *self.compactions_allowed() { 0 } else { self.setup.memtable_size() };
+        self.allow_compactions(largest + margin <= free_bytes.saturating_add(written))?;
         Ok(largest.saturating_sub(written))
     }
 
     /// An upper bound on what one compaction of a keyspace writes before it removes a file, in
     /// bytes.
-    pub(super) fn largest_merge(
+    pub(super) fn largest_compaction(
         &self,
-        space: &str,
+        keyspace: &str,
         files: &[LiveFile],
     ) -> Result<u64, StorageError> {
-        let files = files.iter().filter(|file| file.column_family_name == space);
-        let base = self.property(space, "rocksdb.base-level")?;
-        Ok(largest_merge_of(files, base, self.setup.merge_bytes()))
+        let files = files.iter().filter(|file| file.column_family_name == keyspace);
+        let base = self.property(keyspace, "rocksdb.base-level")?;
+        Ok(largest_compaction_of(files, base, self.setup.compaction_bytes()))
     }
 
     /// The live SST files.
@@ -148,7 +146,7 @@ impl Database {
                 bytes: self.property(name, "rocksdb.cur-size-all-mem-tables")?,
                 entries: self.property(name, "rocksdb.num-entries-active-mem-table")?
                     + self.property(name, "rocksdb.num-entries-imm-mem-tables")?,
-                deletions: self.property(name, "rocksdb.num-deletes-active-mem-table")?
+                tombstones: self.property(name, "rocksdb.num-deletes-active-mem-table")?
                     + self.property(name, "rocksdb.num-deletes-imm-mem-tables")?,
             };
             for file in files.iter().filter(|file| file.column_family_name == name) {
@@ -158,7 +156,7 @@ impl Database {
                     entries => rows.add(file.size as u64, entries, file.num_deletions),
                 }
             }
-            let known = row_counts.iter().find(|(space, _)| usize::from(space.0) == number);
+            let known = row_counts.iter().find(|(keyspace, _)| usize::from(keyspace.0) == number);
             in_use += rows.bytes_in_use(known.map_or(0, |(_, count)| *count));
         }
         Ok(in_use)
@@ -175,25 +173,25 @@ impl Database {
             match fs::metadata(&path) {
                 Ok(file) => found += file.len(),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(directory::failed("look at", &path, error)),
+                Err(error) => return Err(directory::failed("stat", &path, error)),
             }
         }
         Ok(found.saturating_sub(known))
     }
 
-    fn merges_allowed(&self) -> MutexGuard<'_, bool> {
-        self.merges_allowed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn compactions_allowed(&self) -> MutexGuard<'_, bool> {
+        self.compactions_allowed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn allow_merges(&self, are_allowed: bool) -> Result<(), StorageError> {
-        let mut allowed = self.merges_allowed();
+    fn allow_compactions(&self, are_allowed: bool) -> Result<(), StorageError> {
+        let mut allowed = self.compactions_allowed();
         if *allowed == are_allowed {
             return Ok(());
         }
         let value = if are_allowed { "false" } else { "true" };
         for family in self.families() {
             let set = self.rocks().set_options_cf(family, &[("disable_auto_compactions", value)]);
-            set.map_err(|error| failed("set up merges of", self.directory(), &error))?;
+            set.map_err(|error| failed("configure compactions of", self.directory(), &error))?;
         }
         *allowed = are_allowed;
         Ok(())
@@ -203,7 +201,11 @@ impl Database {
 /// An upper bound on what one compaction of these files writes, in bytes. All level 0 files are
 /// compacted into the level `base` together. Compactions between lower levels are limited to
 /// `bound`.
-fn largest_merge_of<'a>(files: impl Iterator<Item = &'a LiveFile>, base: u64, bound: u64) -> u64 {
+fn largest_compaction_of<'a>(
+    files: impl Iterator<Item = &'a LiveFile>,
+    base: u64,
+    bound: u64,
+) -> u64 {
     let (mut newest, mut at_base, mut older) = (0, 0, 0);
     for file in files {
         let bytes = file.size as u64;
@@ -223,14 +225,14 @@ struct RowCounts {
     bytes: u64,
     /// The number of rows, including tombstones.
     entries: u64,
-    deletions: u64,
+    tombstones: u64,
 }
 
 impl RowCounts {
-    fn add(&mut self, bytes: u64, entries: u64, deletions: u64) {
+    fn add(&mut self, bytes: u64, entries: u64, tombstones: u64) {
         self.bytes += bytes;
         self.entries += entries;
-        self.deletions += deletions;
+        self.tombstones += tombstones;
     }
 
     /// Estimates the live bytes. Assumes that each tombstone takes no space and makes one other row
@@ -240,8 +242,8 @@ impl RowCounts {
     /// then makes no other row obsolete. So the `live` rows, which are known to exist, always
     /// count.
     fn bytes_in_use(&self, live: u64) -> u64 {
-        let written = self.entries.saturating_sub(self.deletions);
-        let left = written.saturating_sub(self.deletions).max(live.min(written));
+        let written = self.entries.saturating_sub(self.tombstones);
+        let left = written.saturating_sub(self.tombstones).max(live.min(written));
         match written {
             // Even an empty memtable has a size.
             0 if self.entries == 0 => self.bytes,
@@ -284,17 +286,13 @@ mod tests {
         let expected =
             [KeyRange { from: None, to: key("m") }, KeyRange { from: key("m\0"), to: None }];
         assert_eq!(found, expected);
-        assert_eq!(
-            key_ranges(&files[..1]),
-            [KeyRange::default()],
-            "files of the first level overlap"
-        );
+        assert_eq!(key_ranges(&files[..1]), [KeyRange::default()], "level 0 files overlap");
         assert_eq!(key_ranges(&[]), [KeyRange::default()]);
     }
 
     #[test]
-    fn the_newest_files_are_merged_as_a_whole_and_others_within_a_bound() {
-        let largest = |files: &[LiveFile]| largest_merge_of(files.iter(), 5, 50);
+    fn level_0_is_compacted_as_a_whole_and_lower_levels_within_a_bound() {
+        let largest = |files: &[LiveFile]| largest_compaction_of(files.iter(), 5, 50);
         assert_eq!(largest(&[]), 0);
         assert_eq!(largest(&[file(0, 10), file(0, 10)]), 20);
         assert_eq!(largest(&[file(0, 10), file(0, 10), file(5, 40), file(6, 100)]), 60);
@@ -304,16 +302,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_is_not_in_use() {
-        let in_use = |bytes, entries, deletions, live| {
-            RowCounts { bytes, entries, deletions }.bytes_in_use(live)
+    fn deleted_rows_are_not_in_use() {
+        let in_use = |bytes, entries, tombstones, live| {
+            RowCounts { bytes, entries, tombstones }.bytes_in_use(live)
         };
         assert_eq!(in_use(1000, 10, 0, 0), 1000);
         assert_eq!(in_use(1000, 10, 5, 0), 0);
         assert_eq!(in_use(1000, 5, 1, 0), 750);
-        assert_eq!(in_use(1000, 3, 3, 0), 0, "what they delete is gone already");
+        assert_eq!(in_use(1000, 3, 3, 0), 0, "the deleted rows are already gone");
         assert_eq!(in_use(0, 0, 0, 0), 0);
         assert_eq!(in_use(1000, 10, 5, 2), 400);
-        assert_eq!(in_use(1000, 10, 5, 7), 1000, "the caller's count may be of another moment");
+        assert_eq!(in_use(1000, 10, 5, 7), 1000, "the caller's count may be stale");
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Database {
     pub(super) names: Arc<Vec<String>>,
     pub(super) setup: Setup,
     /// Whether automatic compactions are enabled.
-    pub(super) merges_allowed: Mutex<bool>,
+    pub(super) compactions_allowed: Mutex<bool>,
     /// Declared after `rocks`, so that the database is closed before the directory is removed.
     directory: Directory,
 }
@@ -87,7 +87,7 @@ impl Database {
             rocks,
             names: names.clone(),
             setup: setup.clone(),
-            merges_allowed: Mutex::new(setup.merges_at_start()),
+            compactions_allowed: Mutex::new(setup.compactions_at_start()),
             directory,
         }
     }
@@ -106,13 +106,13 @@ impl Database {
     }
 
     /// The column family of a keyspace.
-    pub(super) fn family(&self, space: Keyspace) -> Result<&ColumnFamily, StorageError> {
+    pub(super) fn family(&self, keyspace: Keyspace) -> Result<&ColumnFamily, StorageError> {
         let family =
-            self.names.get(usize::from(space.0)).and_then(|name| self.rocks.cf_handle(name));
+            self.names.get(usize::from(keyspace.0)).and_then(|name| self.rocks.cf_handle(name));
         family.ok_or_else(|| {
             let count = self.names.len();
-            let what = format!("{space:?} is beyond the {count} that were opened");
-            invalid_input("look into", self.directory(), what)
+            let what = format!("{keyspace:?} is out of range; the store has {count} keyspaces");
+            invalid_input("query", self.directory(), what)
         })
     }
 
@@ -123,10 +123,10 @@ impl Database {
             (0..self.names.len()).map(|at| self.family(Keyspace(at as u8))).collect();
         let mut writes = WriteBatch::default();
         for mutation in batch {
-            let (Mutation::Put(space, ..) | Mutation::Delete(space, _)) = &mutation;
-            let Some(Ok(family)) = families.get(usize::from(space.0)) else {
+            let (Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _)) = &mutation;
+            let Some(Ok(family)) = families.get(usize::from(keyspace.0)) else {
                 // This returns the error for an unknown keyspace.
-                self.family(*space)?;
+                self.family(*keyspace)?;
                 continue;
             };
             match mutation {
@@ -153,26 +153,26 @@ impl Database {
     }
 
     /// Waits until no compaction is pending.
-    pub(super) fn wait_for_merges(&self) -> Result<(), StorageError> {
+    pub(super) fn wait_for_compactions(&self) -> Result<(), StorageError> {
         let done = self.rocks.wait_for_compact(&WaitForCompactOptions::default());
-        done.map_err(|error| failed("merge", self.directory(), &error))
+        done.map_err(|error| failed("compact", self.directory(), &error))
     }
 
     /// The value that a key would have if the node crashed now.
     pub(super) fn durable_get(
         &self,
-        space: Keyspace,
+        keyspace: Keyspace,
         key: &[u8],
     ) -> Result<Option<Bytes>, StorageError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        let found = self.rocks.get_pinned_cf_opt(self.family(space)?, key, &options);
+        let found = self.rocks.get_pinned_cf_opt(self.family(keyspace)?, key, &options);
         let found = found.map_err(|error| failed("read", self.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     /// The number of immutable memtables waiting to be flushed.
-    pub(super) fn waiting_buffers(&self) -> Result<u64, StorageError> {
+    pub(super) fn immutable_memtables(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.num-immutable-mem-table")
     }
 
@@ -183,11 +183,11 @@ impl Database {
 
     /// The size of the SST files and the memtables, in bytes.
     pub(super) fn size_bytes(&self) -> Result<u64, StorageError> {
-        Ok(self.sum("rocksdb.live-sst-files-size")? + self.buffered_bytes()?)
+        Ok(self.sum("rocksdb.live-sst-files-size")? + self.memtable_bytes()?)
     }
 
     /// The size of the memtables, in bytes.
-    pub(super) fn buffered_bytes(&self) -> Result<u64, StorageError> {
+    pub(super) fn memtable_bytes(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.cur-size-all-mem-tables")
     }
 
@@ -197,16 +197,16 @@ impl Database {
     }
 
     /// A property of one column family.
-    pub(super) fn property(&self, space: &str, property: &str) -> Result<u64, StorageError> {
-        let family = self.rocks.cf_handle(space);
+    pub(super) fn property(&self, keyspace: &str, property: &str) -> Result<u64, StorageError> {
+        let family = self.rocks.cf_handle(keyspace);
         family.map_or(Ok(0), |family| self.property_of(family, property))
     }
 
     fn property_of(&self, family: &ColumnFamily, property: &str) -> Result<u64, StorageError> {
         let value = self.rocks.property_int_value_cf(family, property);
-        let value = value.map_err(|error| failed("look into", self.directory(), &error))?;
+        let value = value.map_err(|error| failed("query", self.directory(), &error))?;
         value.ok_or_else(|| {
-            invalid_input("look into", self.directory(), format!("it has no property {property}"))
+            invalid_input("query", self.directory(), format!("it has no property {property}"))
         })
     }
 
@@ -225,7 +225,7 @@ impl Database {
 }
 
 fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
-    names.iter().map(|name| ColumnFamilyDescriptor::new(name, setup.space(name))).collect()
+    names.iter().map(|name| ColumnFamilyDescriptor::new(name, setup.keyspace(name))).collect()
 }
 
 /// Rejects a database that was written with different keyspaces.
@@ -242,7 +242,7 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
     Err(StorageError::Rejected {
         directory: directory.display().to_string(),
         why: format!(
-            "it was written with the spaces {found:?}, not {wanted:?}; \
+            "it was written with the keyspaces {found:?}, not {wanted:?}; \
              run the version that wrote it"
         ),
     })
@@ -279,16 +279,16 @@ impl RocksView {
 }
 
 impl StateView for RocksView {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let database = self.database();
-        let found = self.snapshot.borrow_dependent().get_pinned_cf(database.family(space)?, key);
+        let found = self.snapshot.borrow_dependent().get_pinned_cf(database.family(keyspace)?, key);
         let found = found.map_err(|error| failed("read", database.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     fn scan<'a>(
         &'a self,
-        space: Keyspace,
+        keyspace: Keyspace,
         start: &[u8],
         end: Option<&[u8]>,
         order: Order,
@@ -297,7 +297,7 @@ impl StateView for RocksView {
             return Box::new(std::iter::empty());
         }
         let database = self.database();
-        let family = match database.family(space) {
+        let family = match database.family(keyspace) {
             Ok(family) => family,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
@@ -317,11 +317,11 @@ impl StateView for RocksView {
         }))
     }
 
-    fn disk_bytes(&self, space: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
+    fn disk_bytes(&self, keyspace: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
         let database = self.database();
         let range = Range::new(start, end.unwrap_or(&LAST_KEY));
         let sizes = database
-            .family(space)
+            .family(keyspace)
             .map(|family| database.rocks().get_approximate_sizes_cf(family, &[range]));
         sizes.map_or(0, |sizes| sizes.into_iter().sum())
     }
@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_offset_of_the_damage_is_taken_from_the_message() {
+    fn the_corrupt_offset_is_parsed_from_the_message() {
         let message =
             "block checksum mismatch: stored = 1, computed = 2, in /s/000008.sst offset 77 size 63";
         let error = corrupt(Path::new("/s"), message);

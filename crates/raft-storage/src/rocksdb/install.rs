@@ -44,7 +44,7 @@ pub(super) fn create_from_snapshot(
         if chunk.file == dump::FILE {
             // Compact while the records are written. Compacting all files at once later would need
             // space for the whole state.
-            let setup = setup.with_merges();
+            let setup = setup.with_compactions();
             let database = Database::create(target.path().to_owned(), names, &setup)?;
             fill_from_dump(&database, chunk, snapshot)?;
             complete = true;
@@ -72,7 +72,7 @@ pub(super) fn create_from_snapshot(
         complete |= chunk.file == CURRENT;
     }
     if !complete {
-        let what = "it was made by another kind of store".to_owned();
+        let what = "it was written by another kind of store".to_owned();
         return Err(invalid_input("install a snapshot into", target.path(), what));
     }
     directory::sync(target.path())?;
@@ -92,11 +92,11 @@ pub(crate) fn read_snapshot(
     let directory = Directory::new(directory.to_owned());
     let database = Database::open_read_only(directory, &names, &Setup::new(options))?;
     let view = RocksView::new(Arc::new(database));
-    for space in (0..names.len()).map(|space| Keyspace(space as u8)) {
+    for keyspace in (0..names.len()).map(|keyspace| Keyspace(keyspace as u8)) {
         let mut batch = Vec::new();
-        for row in view.scan(space, &[], None, Order::Ascending) {
+        for row in view.scan(keyspace, &[], None, Order::Ascending) {
             let (key, value) = row?;
-            batch.push(Mutation::Put(space, key, value));
+            batch.push(Mutation::Put(keyspace, key, value));
             if batch.len() == BATCH_RECORDS {
                 take(std::mem::take(&mut batch))?;
             }
@@ -115,7 +115,7 @@ fn fill_from_dump(
     let mut commit = |batch: Vec<Mutation>| database.commit(batch);
     dump::read_records(&database.names, first, snapshot, &mut commit)?;
     database.flush(true)?;
-    database.wait_for_merges()
+    database.wait_for_compactions()
 }
 
 fn new_file(path: &Path) -> io::Result<File> {
@@ -125,7 +125,7 @@ fn new_file(path: &Path) -> io::Result<File> {
 /// The destination path of a snapshot file.
 fn target_path(target: &Path, name: &str) -> Result<PathBuf, StorageError> {
     if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
-        let what = format!("the snapshot names a file {name:?}");
+        let what = format!("the snapshot has the invalid file name {name:?}");
         return Err(invalid_input("install a snapshot into", target, what));
     }
     Ok(target.join(name))

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   identity   lock
-//!   current               which database is the state, and whether its installation is unfinished
-//!   db-0000000000000001/  the database: a column family for each space
-//!   pin-0000000000000002/ a checkpoint that is not yet moved into a snapshot
+//!   current               which database is the state, and whether an install is unfinished
+//!   db-0000000000000001/  the database: a column family per keyspace
+//!   pin-0000000000000002/ a checkpoint that has not yet been moved into a snapshot
 //! ```
 //!
 //! **No WAL.** The Raft log serves as the write-ahead log: after a crash, the missing entries are
@@ -50,7 +50,7 @@ use bytes::Bytes;
 use raft_core::NodeId;
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
-use self::compaction::merge;
+use self::compaction::compact;
 use self::database::{Database, RocksView, corrupt};
 use self::directory::failed;
 use self::options::Setup;
@@ -106,7 +106,7 @@ pub struct RocksState {
     current: Mutex<Arc<Database>>,
     writer: Mutex<Writer>,
     /// Held during a manual compaction.
-    merge_lock: Mutex<()>,
+    compaction_lock: Mutex<()>,
     /// The number of the next directory.
     next_dir: AtomicU64,
     _lock: Box<dyn Lock>,
@@ -122,7 +122,7 @@ struct Writer {
     bytes_since_pin: u64,
     /// Whether a manual compaction is running. It may flush the memtables at any time, so a pinned
     /// state is captured immediately.
-    is_merging: bool,
+    is_compacting: bool,
 }
 
 impl RocksState {
@@ -137,12 +137,12 @@ impl RocksState {
     /// operation fails.
     pub fn open(
         directory: &Path,
-        spaces: &[&str],
+        keyspaces: &[&str],
         config: RocksConfig,
     ) -> Result<RocksState, StorageError> {
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
         let lock = lock(&files)?;
-        let names = Arc::new(spaces.iter().map(|name| (*name).to_owned()).collect());
+        let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = Setup::new(config.options.clone());
         let storage_id = match DirectoryId::read(&files)? {
             Some(id) => {
@@ -152,7 +152,10 @@ impl RocksState {
             None => create(&files, directory, &names, &setup, &config)?,
         };
         let pointer = Pointer::read(&files)?.ok_or_else(|| {
-            corrupt(&directory.join(POINTER), "it is gone, though the directory is whole")
+            corrupt(
+                &directory.join(POINTER),
+                "it is missing, although the directory has an identity",
+            )
         })?;
         remove_all_but(directory, pointer.database)?;
         let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
@@ -169,9 +172,9 @@ impl RocksState {
                 pointer,
                 pin,
                 bytes_since_pin: 0,
-                is_merging: false,
+                is_compacting: false,
             }),
-            merge_lock: Mutex::new(()),
+            compaction_lock: Mutex::new(()),
             next_dir: AtomicU64::new(pointer.database + 1),
             _lock: lock,
         })
@@ -195,7 +198,7 @@ impl RocksState {
         Ok(writer)
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are rejected.
+    /// Runs a step that writes to disk. After one error, all later steps are rejected.
     fn guarded(
         &self,
         step: impl FnOnce(&mut Writer) -> Result<(), StorageError>,
@@ -227,7 +230,8 @@ impl StateStore for RocksState {
 
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         self.guarded(|writer| {
-            writer.bytes_since_pin = writer.bytes_since_pin.saturating_add(buffer_bytes_of(&batch));
+            writer.bytes_since_pin =
+                writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
             if writer.bytes_since_pin > self.setup.bytes_before_flush() {
                 writer.capture_pin();
             }
@@ -242,16 +246,16 @@ impl StateStore for RocksState {
         })
     }
 
-    fn durable_get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.database().durable_get(space, key)
+    fn durable_get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.database().durable_get(keyspace, key)
     }
 
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError> {
         let mut writer = self.writer()?;
         writer.capture_pin();
         let target = self.root.join(format!("{CHECKPOINT}{:016x}", self.next_number()));
-        let pin = Arc::new(PinnedState::new(self.database(), target, writer.is_merging)?);
-        if writer.is_merging {
+        let pin = Arc::new(PinnedState::new(self.database(), target, writer.is_compacting)?);
+        if writer.is_compacting {
             pin.capture();
         }
         writer.pin = Arc::downgrade(&pin);
@@ -296,16 +300,16 @@ impl StateStore for RocksState {
     }
 
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError> {
-        let _lock = self.merge_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.compaction_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (database, _guard) = {
             let mut writer = self.writer()?;
             writer.capture_pin();
-            writer.is_merging = true;
-            (self.database(), MergeGuard(&self.writer))
+            writer.is_compacting = true;
+            (self.database(), CompactionGuard(&self.writer))
         };
         // Stop if a snapshot has replaced the database.
         let is_current = || Arc::ptr_eq(&database, &self.database());
-        merge(&database, &mut |bytes| is_current() && has_room(bytes))
+        compact(&database, &mut |bytes| is_current() && has_room(bytes))
             .map(|is_done| is_done || !is_current())
     }
 
@@ -316,7 +320,7 @@ impl StateStore for RocksState {
 
     fn snapshot_bytes(&self) -> u64 {
         // A snapshot's files are hard links to the state's files.
-        self.database().buffered_bytes().unwrap_or(0)
+        self.database().memtable_bytes().unwrap_or(0)
     }
 
     fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
@@ -329,11 +333,11 @@ impl StateStore for RocksState {
 }
 
 /// Clears `is_compacting` when dropped, even if `has_room` panics.
-struct MergeGuard<'a>(&'a Mutex<Writer>);
+struct CompactionGuard<'a>(&'a Mutex<Writer>);
 
-impl Drop for MergeGuard<'_> {
+impl Drop for CompactionGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_merging = false;
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_compacting = false;
     }
 }
 
@@ -349,7 +353,7 @@ fn create(
     for name in directory::list(root)?.iter().filter(|name| name.starts_with(DATABASE)) {
         let path = root.join(name);
         if directory::list(&path)?.iter().any(|file| file.ends_with(".sst")) {
-            return Err(corrupt(&path, "it holds a state, but the directory's identity is gone"));
+            return Err(corrupt(&path, "it holds a state, but the identity file is missing"));
         }
     }
     let pointer = Pointer { database: 1, installing: false };
@@ -386,7 +390,7 @@ fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
 }
 
 /// An upper bound on the memtable memory that a batch needs, in bytes.
-fn buffer_bytes_of(batch: &[Mutation]) -> u64 {
+fn memtable_bytes_of(batch: &[Mutation]) -> u64 {
     let size = |mutation: &Mutation| match mutation {
         Mutation::Put(_, key, value) => key.len() + value.len(),
         Mutation::Delete(_, key) => key.len(),

@@ -45,16 +45,16 @@ const FILTER_BITS: f64 = 10.0;
 
 /// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
 /// extra one, which must not stall commits.
-const WRITE_BUFFERS: i32 = 4;
+const MAX_MEMTABLES: i32 = 4;
 
 /// The size of the base level, and the limit on one compaction between lower levels, both in
 /// memtables. The space that a compaction needs is thus proportional to the memtable size.
-const LEVEL_BUFFERS: u64 = 4;
-const MERGE_BUFFERS: u64 = 12;
+const LEVEL_MEMTABLES: u64 = 4;
+const COMPACTION_MEMTABLES: u64 = 12;
 
 /// The space that is enough for any compaction, in memtables. RocksDB stalls writes at 36 files in
 /// level 0, each the size of a memtable.
-const AMPLE_BUFFERS: u64 = 64;
+const AMPLE_MEMTABLES: u64 = 64;
 
 /// Files are synced incrementally while they are written, in steps of this many bytes. One large
 /// fsync would delay the log's small ones.
@@ -84,7 +84,7 @@ impl Setup {
     }
 
     /// The same setup, except that compactions do not wait for space.
-    pub(super) fn with_merges(&self) -> Setup {
+    pub(super) fn with_compactions(&self) -> Setup {
         let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
         Setup { options, cache: self.cache.clone() }
     }
@@ -92,32 +92,32 @@ impl Setup {
     /// How many bytes can be committed to a keyspace before RocksDB may flush its memtable: half
     /// the memtable size, to allow for per-row overhead.
     pub(super) fn bytes_before_flush(&self) -> u64 {
-        self.buffer_bytes() / 2
+        self.memtable_size() / 2
     }
 
     /// The size of a memtable, in bytes.
-    pub(super) fn buffer_bytes(&self) -> u64 {
+    pub(super) fn memtable_size(&self) -> u64 {
         self.options.write_buffer_bytes as u64
     }
 
     /// Whether automatic compactions are enabled when a database is opened.
-    pub(super) fn merges_at_start(&self) -> bool {
+    pub(super) fn compactions_at_start(&self) -> bool {
         !self.options.compactions_wait_for_space
     }
 
     /// The limit on what one compaction between two lower levels writes, in bytes. Its last file
     /// may exceed the limit.
-    pub(super) fn merge_bytes(&self) -> u64 {
-        MERGE_BUFFERS * self.buffer_bytes()
+    pub(super) fn compaction_bytes(&self) -> u64 {
+        COMPACTION_MEMTABLES * self.memtable_size()
     }
 
     /// The free space that is enough for any concurrent compactions, in bytes.
     pub(super) fn ample_bytes(&self) -> u64 {
-        AMPLE_BUFFERS * self.buffer_bytes() * self.max_parallel_merges()
+        AMPLE_MEMTABLES * self.memtable_size() * self.max_parallel_compactions()
     }
 
     /// The maximum number of concurrent compactions.
-    pub(super) fn max_parallel_merges(&self) -> u64 {
+    pub(super) fn max_parallel_compactions(&self) -> u64 {
         let jobs = u64::from(self.background_jobs());
         jobs - (jobs / 4).max(1)
     }
@@ -148,7 +148,7 @@ impl Setup {
     }
 
     /// The options of a column family.
-    pub(super) fn space(&self, name: &str) -> Options {
+    pub(super) fn keyspace(&self, name: &str) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
@@ -161,11 +161,11 @@ impl Setup {
         options.set_block_based_table_factory(&table);
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_write_buffer_size(self.options.write_buffer_bytes);
-        options.set_max_write_buffer_number(WRITE_BUFFERS);
-        options.set_target_file_size_base(self.buffer_bytes());
-        options.set_max_bytes_for_level_base(LEVEL_BUFFERS * self.buffer_bytes());
-        options.set_max_compaction_bytes(self.merge_bytes());
-        options.set_disable_auto_compactions(!self.merges_at_start());
+        options.set_max_write_buffer_number(MAX_MEMTABLES);
+        options.set_target_file_size_base(self.memtable_size());
+        options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * self.memtable_size());
+        options.set_max_compaction_bytes(self.compaction_bytes());
+        options.set_disable_auto_compactions(!self.compactions_at_start());
         options
     }
 }

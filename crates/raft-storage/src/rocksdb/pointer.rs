@@ -5,7 +5,7 @@
 //! ```text
 //!    0  magic       8 bytes  "BALSACUR"
 //!    8  format      u32      1
-//!   12  database    u64      the number in the name of the directory of the database
+//!   12  database    u64      the number in the database's directory name
 //!   20  installing  u32      1 while a snapshot is being installed, otherwise 0
 //!   24  checksum    u32      CRC-32C of all bytes before it
 //! ```
@@ -78,15 +78,16 @@ fn decode(bytes: &[u8]) -> Result<Pointer, &'static str> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return Err("its checksum does not match");
     }
-    let mut reader = Reader { rest: body.strip_prefix(MAGIC).ok_or("it names no database")? };
+    let mut reader =
+        Reader { rest: body.strip_prefix(MAGIC).ok_or("it has the wrong magic number")? };
     if reader.u32()? != FORMAT {
-        return Err("its format is not that of its directory");
+        return Err("its format differs from its directory's");
     }
     let database = reader.u64()?;
     let installing = match reader.u32()? {
         0 => false,
         1 => true,
-        _ => return Err("its mark is neither set nor cleared"),
+        _ => return Err("its installing flag is neither 0 nor 1"),
     };
     if reader.rest.is_empty() {
         Ok(Pointer { database, installing })
@@ -104,7 +105,7 @@ mod tests {
     const NEW: Pointer = Pointer { database: 2, installing: true };
 
     #[test]
-    fn every_flipped_bit_is_found_and_the_format_is_pinned() {
+    fn every_flipped_bit_is_detected_and_the_format_is_pinned() {
         let whole = NEW.encode();
         assert_eq!(decode(&whole), Ok(NEW));
         let hex: String = whole.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -136,7 +137,7 @@ mod tests {
                     break;
                 }
             }
-            assert!(operation > 4, "the crash fell into each step");
+            assert!(operation > 4, "a crash hit each step");
         }
     }
 }

@@ -25,12 +25,12 @@
 //!
 //! ```text
 //!   hard state   1  term u64, has-vote u8, vote u64
-//!   append   2  count u32, then each entry:
-//!               ┌────────┬─────────┬───────┬─────────┬───────┬──────────┬───────┐
-//!               │term u64│index u64│kind u8│format u8│request│length u32│payload│
-//!               └────────┴─────────┴───────┴─────────┴───────┴──────────┴───────┘
-//!   purge    3  meta
-//!   reset    4  meta
+//!   append       2  count u32, then each entry:
+//!                   ┌────────┬─────────┬───────┬─────────┬───────┬──────────┬───────┐
+//!                   │term u64│index u64│kind u8│format u8│request│length u32│payload│
+//!                   └────────┴─────────┴───────┴─────────┴───────┴──────────┴───────┘
+//!   purge        3  meta
+//!   reset        4  meta
 //! ```
 //!
 //! See the `encoding` module for `request` (a [`RequestId`]) and `meta` (a [`SnapshotMeta`]).

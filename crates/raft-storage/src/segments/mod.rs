@@ -173,7 +173,7 @@ impl SegmentLog {
         self.storage_id
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are rejected.
+    /// Runs a step that writes to disk. After one error, all later steps are rejected.
     fn guarded(
         &mut self,
         step: impl FnOnce(&mut SegmentLog) -> Result<(), StorageError>,
@@ -195,7 +195,7 @@ impl SegmentLog {
             if entry.payload.len() > MAX_ENTRY_BYTES {
                 let length = entry.payload.len();
                 return Err(self.invalid_input(format!(
-                    "entry {} holds {length} bytes; at most {MAX_ENTRY_BYTES} are allowed",
+                    "entry {} of {length} bytes exceeds the limit of {MAX_ENTRY_BYTES}",
                     entry.index
                 )));
             }
@@ -217,7 +217,7 @@ impl SegmentLog {
             self.begin_segment(length)?;
         }
         for part in parts {
-            self.perform(part)?;
+            self.apply(part)?;
         }
         let header = FrameHeader { seq: self.chain.next_seq, ..self.marker_header() };
         let checksum = frame::finish(&mut bytes, &header);
@@ -269,7 +269,7 @@ impl SegmentLog {
     }
 
     /// Applies a write to the log summary, or rejects it as invalid.
-    fn perform(&mut self, part: &WritePart<'_>) -> Result<(), StorageError> {
+    fn apply(&mut self, part: &WritePart<'_>) -> Result<(), StorageError> {
         match part {
             WritePart::HardState(hard_state) => self.hard_state = **hard_state,
             WritePart::Append([]) => {
@@ -286,7 +286,7 @@ impl SegmentLog {
             WritePart::Purge(meta) => {
                 if !self.log.holds(meta.position) {
                     return Err(
-                        self.invalid_input(format!("the log does not hold {}", meta.position))
+                        self.invalid_input(format!("the log does not contain {}", meta.position))
                     );
                 }
                 self.log.purge(meta.position.index);
@@ -404,7 +404,7 @@ fn create_dir(
     for name in recovery::list(files)? {
         let segment = SegmentFile::open(files, name)?;
         if name.first_seq != FIRST_SEQ || !recovery::has_no_frames(&segment)? {
-            let what = "it holds a log, but the directory's identity is gone".to_owned();
+            let what = "it holds a log, but the identity file is missing".to_owned();
             return Err(segment.corrupt(0, None, what));
         }
         let failed = |error| StorageError::io("remove", segment.path.clone(), error);

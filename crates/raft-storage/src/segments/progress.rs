@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_rises_and_is_found_unless_it_is_damaged() {
+    fn progress_only_advances_and_is_recovered_unless_corrupt() {
         let files = SimFiles::new(1);
         let mut file = ProgressFile::open(&files, 7).unwrap();
         assert_eq!(file.current(), progress(0, 0));

@@ -98,7 +98,7 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
         let frame = match frame::read(&mut file, offset, segment.name.id).map_err(failed)? {
             Slot::Frame(frame) => frame,
             Slot::Bad(what) => return Err(corrupt(what)),
-            Slot::Marker(_) | Slot::Empty => return Err(corrupt("a frame is gone")),
+            Slot::Marker(_) | Slot::Empty => return Err(corrupt("a frame is missing")),
         };
         let writes = frame::decode_payload(&frame.payload).map_err(corrupt)?;
         for write in writes.iter().skip(location.write_index) {

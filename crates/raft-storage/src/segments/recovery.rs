@@ -10,10 +10,10 @@
 //! the last frame was synced.
 //!
 //! ```text
-//!   [frame 1][frame 2][fra▒▒▒▒]000000      cut off: frame 3 was never acknowledged
-//!   [frame 1][fr▒▒▒ 2][frame 3]000000      rejected: frame 3 shows that 2 was synced
-//!   [frame 1][fr▒▒▒ 2][marker 2]00000      rejected: the marker shows it too
-//!   [frame 1][frame 2][▒▒▒▒▒▒]0000000      complete: the marker, or frame 3, is cut off
+//!   [frame 1][frame 2][fra▒▒▒▒]000000      truncated: frame 3 was never acknowledged
+//!   [frame 1][fr▒▒▒ 2][frame 3]000000      rejected: frame 3 proves that 2 was synced
+//!   [frame 1][fr▒▒▒ 2][marker 2]00000      rejected: so does the marker
+//!   [frame 1][frame 2][▒▒▒▒▒▒]0000000      intact: the marker or frame 3 is truncated
 //! ```
 //!
 //! The last frame is rewritten and synced before the log is used. The previous process may have
@@ -89,7 +89,7 @@ pub(super) fn recover(
         }
         scanned = Some((segment, end));
     }
-    let (segment, end) = scanned.expect("there is a segment");
+    let (segment, end) = scanned.expect("segments is not empty");
     let cut_off = check_rest(segment, &end, &replay)?;
     if chain.next_seq <= synced {
         let what = format!(
@@ -159,7 +159,7 @@ fn read_segment(
         let corrupt = |what: &str| segment.corrupt(offset, index, what.to_owned());
         let writes = decode_payload(&frame.payload).map_err(corrupt)?;
         let location = Location { segment: segment.name.first_seq, offset, write_index: 0 };
-        replay.perform(&writes, location).map_err(|broken| corrupt(&broken.to_string()))
+        replay.apply(&writes, location).map_err(|broken| corrupt(&broken.to_string()))
     })
 }
 
@@ -197,7 +197,7 @@ fn check_rest(
         None => Ok(rest.nonzero),
         Some(at) => {
             let what = format!(
-                "{}, but what was written after it lies at byte {at}: it was synced",
+                "{}, but a later write at byte {at} proves that it was synced",
                 end.damage.unwrap_or("a frame is missing")
             );
             Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what))
@@ -213,7 +213,7 @@ fn repair(
 ) -> Result<(), StorageError> {
     let failed = |error| StorageError::io("repair", segment.path.clone(), error);
     let (offset, length) = end.last;
-    write_again(segment, offset, length)?;
+    rewrite(segment, offset, length)?;
     if let Some((mut from, to)) = nonzero {
         let zeros = vec![0; ZEROS];
         while from < to {
@@ -223,12 +223,12 @@ fn repair(
         }
     }
     // The file's length may not be durable either, so rewrite the last sector too.
-    write_again(segment, segment.length - SECTOR, SECTOR)?;
+    rewrite(segment, segment.length - SECTOR, SECTOR)?;
     segment.file.sync().map_err(failed)
 }
 
 /// Reads a range and writes it back.
-fn write_again(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), StorageError> {
+fn rewrite(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), StorageError> {
     let failed = |error| StorageError::io("repair", segment.path.clone(), error);
     let mut bytes = vec![0; length as usize];
     segment.file.read_at(offset, &mut bytes).map_err(failed)?;
@@ -255,7 +255,7 @@ fn no_segments(files: &dyn Files) -> StorageError {
         file: files.describe(""),
         offset: 0,
         index: Some(Index::ZERO),
-        what: "the directory has an identity, but all segments are gone".to_owned(),
+        what: "the directory has an identity, but no segments".to_owned(),
         advice: StorageError::REPLACE_MEMBER,
     }
 }
@@ -308,7 +308,7 @@ impl Replay {
     }
 
     /// Applies the writes of a frame.
-    pub(super) fn perform(
+    pub(super) fn apply(
         &mut self,
         writes: &[DecodedWrite<'_>],
         location: Location,

@@ -19,7 +19,7 @@
 //!   32  first seq  u64      the number of its first frame; also in the file name
 //!   40  length     u64      of the file
 //!   48  previous   u32      the checksum of the last frame of the previous segment
-//!   52  hard state              term u64, has-vote u8, vote u64
+//!   52  hard state          term u64, has-vote u8, vote u64
 //!   69  last                term u64, index u64: the last position of the log
 //!   85  base                term u64, index u64, membership format u8, length u32, membership
 //!    n  checksum   u32      CRC-32C of everything before
@@ -109,7 +109,7 @@ impl SegmentHeader {
         if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
             return Err("its header does not match its checksum");
         }
-        let foreign = "its header is not that of a segment of this format";
+        let foreign = "its header has an unknown format";
         let mut reader = Reader { rest: body.strip_prefix(MAGIC).ok_or(foreign)? };
         if reader.u32()? != FORMAT || reader.u32()? as usize != bytes.len() {
             return Err(foreign);
@@ -126,7 +126,7 @@ impl SegmentHeader {
             last: reader.position()?,
             base: reader.meta()?,
         };
-        if reader.rest.is_empty() { Ok(header) } else { Err("more bytes follow its header") }
+        if reader.rest.is_empty() { Ok(header) } else { Err("its header has trailing bytes") }
     }
 }
 
@@ -207,11 +207,11 @@ impl SegmentFile {
             Err(what) => return Ok(Err(what)),
         };
         if header.storage_id != storage_id || header.name != self.name {
-            let what = "its header is that of another segment: the file was moved here".to_owned();
+            let what = "its header belongs to another segment: the file was moved here".to_owned();
             return Err(self.corrupt(0, None, what));
         }
         if header.length != self.length {
-            return Ok(Err("its length is not the one that its header says"));
+            return Ok(Err("its length differs from its header"));
         }
         Ok(Ok(header))
     }
@@ -252,7 +252,7 @@ impl SegmentFile {
                     return Ok(end);
                 }
                 Slot::Frame(_) | Slot::Marker(_) => {
-                    end.damage = Some("a frame does not continue the one before it");
+                    end.damage = Some("a frame does not follow the previous frame");
                     return Ok(end);
                 }
                 Slot::Bad(what) => {

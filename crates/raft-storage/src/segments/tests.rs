@@ -163,25 +163,25 @@ fn an_error_names_file_byte_entry_and_advice() {
     // The header, then the hard state's frame, then entries 1 to 10.
     let offset = 2 * SECTOR + 60;
     files.damage(name, offset, b"bad").unwrap();
-    let error = open(&files, 2).err().expect("it is damaged").to_string();
+    let error = open(&files, 2).err().expect("a corrupt log is rejected").to_string();
     for part in [name.as_str(), "at byte 1024", "(entry 1)", "remove this member"] {
         assert!(error.contains(part), "{part:?} is missing in: {error}");
     }
 }
 
 #[test]
-fn a_removed_segment_is_noticed() {
+fn a_missing_segment_is_detected() {
     let names = segments(&written(ENTRIES, true));
     // The removal of the last segment cannot be detected.
     for name in &names[..names.len() - 1] {
         let files = written(ENTRIES, true);
         files.remove(name).unwrap();
-        assert!(open(&files, 2).is_err(), "{name} is gone");
+        assert!(open(&files, 2).is_err(), "{name} is missing");
     }
 }
 
 #[test]
-fn a_directory_that_lost_its_identity_is_not_taken_for_a_new_one() {
+fn a_directory_that_lost_its_identity_is_not_mistaken_for_a_new_one() {
     for entries in [0, 5] {
         let files = written(entries, true);
         files.remove("identity").unwrap();
@@ -190,7 +190,7 @@ fn a_directory_that_lost_its_identity_is_not_taken_for_a_new_one() {
 }
 
 #[test]
-fn a_cut_off_frame_is_overwritten_with_zeros() {
+fn a_truncated_frame_is_overwritten_with_zeros() {
     let mut cut_off = 0;
     for seed in 0..60 {
         let files = SimFiles::new(seed);
@@ -246,11 +246,11 @@ fn a_later_segment_proves_that_the_frames_before_it_were_synced() {
     open(&files.fork(), 2).unwrap();
     let [.., last, fresh] = &segments(&files)[..] else { panic!("several segments") };
     files.damage(fresh, 0, &[0; SECTOR as usize]).unwrap();
-    open(&files.fork(), 2).expect("a segment whose creation did not end is dropped");
+    open(&files.fork(), 2).expect("a segment whose creation did not finish is dropped");
     let contents = files.contents(last).unwrap();
     let end = contents.iter().rposition(|byte| *byte != 0).unwrap() as u64;
     files.damage(last, end, &[contents[end as usize] ^ 1]).unwrap();
-    assert!(open(&files, 2).is_err(), "but its name still says that all before was synced");
+    assert!(open(&files, 2).is_err(), "its name still proves that earlier frames were synced");
 }
 
 #[test]
@@ -290,8 +290,8 @@ fn after_a_full_disk_writes_are_rejected_and_nothing_is_lost() {
     files.limit_space(Some(60 * 1024));
     let written =
         (1..).find(|index| store.write(&[LogWrite::Append(vec![entry(*index)])]).is_err());
-    let failed_at = written.expect("the space ends");
-    assert!(failed_at > 50, "there was room for some: {failed_at}");
+    let failed_at = written.expect("the disk fills up");
+    assert!(failed_at > 50, "the disk was full after only {failed_at} writes");
     files.limit_space(None);
     store.write(&[LogWrite::Append(vec![entry(failed_at)])]).unwrap_err();
     drop(store);
@@ -319,7 +319,7 @@ fn purging_frees_space_and_keeps_hard_state_and_base() {
 /// Fails each operation once. The next process sees the page cache, which may hold data that is not
 /// on disk. Recovery must make that data durable.
 #[test]
-fn data_of_a_failed_sync_is_written_again_at_a_start() {
+fn data_of_a_failed_sync_is_rewritten_during_recovery() {
     for seed in 0..6 {
         for operation in 1.. {
             let files = SimFiles::new(seed * 1_000 + operation);

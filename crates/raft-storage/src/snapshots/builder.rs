@@ -54,7 +54,7 @@ impl SnapshotBuilder {
             return Err(self.rejected(name, why));
         }
         if self.finished.iter().any(|file| file.name == name) {
-            return Err(self.rejected(name, "the snapshot has a file of this name"));
+            return Err(self.rejected(name, "the snapshot already has a file with this name"));
         }
         let file = self
             .registry
@@ -68,7 +68,7 @@ impl SnapshotBuilder {
     /// Appends to the current file.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         let Some(current) = &mut self.current else {
-            return Err(self.rejected("", "a file must be begun before it is written"));
+            return Err(self.rejected("", "write was called before begin_file"));
         };
         if let Err(error) = current.file.write_at(current.length, bytes) {
             let name = current.name.clone();
@@ -134,7 +134,7 @@ impl SnapshotBuilder {
     pub(super) fn close(mut self, meta: SnapshotMeta) -> Result<(String, Manifest), StorageError> {
         self.end_file()?;
         if self.finished.is_empty() {
-            return Err(self.rejected("", "a snapshot has a file at least"));
+            return Err(self.rejected("", "a snapshot needs at least one file"));
         }
         let manifest = Manifest { meta, files: std::mem::take(&mut self.finished) };
         self.write_manifest(&manifest).map_err(|error| self.failed("write", MANIFEST, error))?;
@@ -193,9 +193,9 @@ impl Drop for SnapshotBuilder {
 /// Returns why a file name is invalid, if it is.
 fn find_error(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        Some("a name has 1 to 255 bytes")
+        Some("a name must be 1 to 255 bytes long")
     } else if name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
-        Some("it must be the name of a file, not a path")
+        Some("it must be a file name, not a path")
     } else if name == MANIFEST {
         Some("this name is reserved for the manifest")
     } else {

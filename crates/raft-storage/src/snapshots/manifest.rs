@@ -61,7 +61,7 @@ impl Manifest {
             ManifestError::Newer(format) => StorageError::Rejected {
                 directory: files.describe(directory),
                 why: format!(
-                    "its format is {format} and this version reads up to {FORMAT}; \
+                    "its format is {format}, but this version reads up to {FORMAT}; \
                      run the version that wrote it, or a later one"
                 ),
             },
@@ -71,7 +71,7 @@ impl Manifest {
             let failed = |error| StorageError::io("open", files.describe(&path), error);
             let length = files.open(&path).and_then(|file| file.length()).map_err(failed)?;
             if length != record.length {
-                return Err(corrupt(&path, "its length is not the one in the manifest"));
+                return Err(corrupt(&path, "its length differs from the manifest"));
             }
         }
         Ok(manifest)
@@ -112,7 +112,7 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return Err(ManifestError::Damaged("its checksum does not match"));
     }
-    let rest = body.strip_prefix(MAGIC).ok_or("it is no manifest")?;
+    let rest = body.strip_prefix(MAGIC).ok_or("it is not a manifest")?;
     let mut reader = Reader { rest };
     let format = reader.u32()?;
     if format != FORMAT {
@@ -127,7 +127,7 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
         files.push(FileRecord { name, length: reader.u64()?, checksum: reader.u32()? });
     }
     if !reader.rest.is_empty() {
-        return Err(ManifestError::Damaged("more bytes follow"));
+        return Err(ManifestError::Damaged("it has trailing bytes"));
     }
     Ok(Manifest { meta, files })
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_is_read_back_and_every_flipped_bit_is_found() {
+    fn a_manifest_is_read_back_and_every_flipped_bit_is_detected() {
         let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
         let meta = SnapshotMeta { position: Position::new(3, 70), membership };
         let file = FileRecord { name: "state".to_owned(), length: 9, checksum: 77 };

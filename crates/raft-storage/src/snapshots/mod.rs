@@ -1,10 +1,10 @@
 //! A snapshot store that keeps each snapshot in a directory.
 //!
 //! ```text
-//!   own-0000000000000007/       a complete snapshot of this node
+//!   own-0000000000000007/       a complete local snapshot
 //!     state  000012.sst  …      its files
 //!     balsa-manifest            what it covers; name, length and checksum of each file
-//!   in-2-5f0c…-3/               one that was received completely from node 2
+//!   in-2-5f0c…-3/               one fully received from node 2
 //!   new-000000000000000c/       one that is being written
 //!   old-own-0000000000000005/   one that is being removed
 //! ```
@@ -80,14 +80,14 @@ impl SnapshotStore for FileSnapshots {
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
         let Some(directory) = self.registry.real_path("") else { return Ok(()) };
         let path = directory.display().to_string();
-        let disk_space = DiskSpace::at(&directory)
-            .map_err(|error| StorageError::io("look at", &*path, error))?;
+        let disk_space =
+            DiskSpace::at(&directory).map_err(|error| StorageError::io("stat", &*path, error))?;
         if disk_space.free_bytes >= bytes.saturating_add(self.reserve) {
             return Ok(());
         }
         let why = format!(
             "a snapshot of {bytes} bytes does not fit beside the state: {} bytes are free, and {} \
-             must stay free; free space on the disk, enlarge it, or replace this member",
+             must stay free; free up disk space, grow the disk, or replace this member",
             disk_space.free_bytes, self.reserve
         );
         let source = io::Error::new(io::ErrorKind::StorageFull, why);
@@ -152,7 +152,7 @@ impl SnapshotSink for FileSink {
         self.builder.end_file()?;
         self.builder.add_files_in_directory(self.registry.newest().as_deref())?;
         let (directory, manifest) = self.builder.close(meta)?;
-        self.registry.add_own(&directory, manifest)
+        self.registry.add_local(&directory, manifest)
     }
 }
 
@@ -189,8 +189,8 @@ impl FileChunkSink {
             return Some("the stream ends within a file");
         }
         match self.builder.current() {
-            None if chunk.offset != 0 => Some("a file's start is missing"),
-            Some((name, _)) if name != chunk.file => Some("a file's end is missing"),
+            None if chunk.offset != 0 => Some("the start of a file is missing"),
+            Some((name, _)) if name != chunk.file => Some("the end of a file is missing"),
             Some((_, length)) if length != chunk.offset => Some("a chunk is missing or repeated"),
             _ => None,
         }
@@ -202,7 +202,7 @@ impl FileChunkSink {
             offset,
             index: None,
             what: what.to_owned(),
-            advice: "it has to be sent again",
+            advice: "it must be sent again",
         }
     }
 }

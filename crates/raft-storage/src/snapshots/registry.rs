@@ -122,7 +122,11 @@ impl Registry {
     }
 
     /// Makes a finished directory the newest local snapshot.
-    pub(super) fn add_own(&self, directory: &str, manifest: Manifest) -> Result<(), StorageError> {
+    pub(super) fn add_local(
+        &self,
+        directory: &str,
+        manifest: Manifest,
+    ) -> Result<(), StorageError> {
         let stored = StoredSnapshot { manifest, directory: Mutex::new(directory.to_owned()) };
         self.make_newest(Arc::new(stored))?;
         self.remove_unused()

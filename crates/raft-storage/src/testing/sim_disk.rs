@@ -121,15 +121,15 @@ impl SimDisk {
         self.counters
     }
 
-    pub(super) fn plan_crash(&mut self, operation: Option<u64>) {
+    pub(super) fn schedule_crash(&mut self, operation: Option<u64>) {
         self.crash_at = operation;
     }
 
-    pub(super) fn plan_failure(&mut self, operation: u64, failure: Failure) {
+    pub(super) fn schedule_failure(&mut self, operation: u64, failure: Failure) {
         self.failures.insert(operation, failure);
     }
 
-    pub(super) fn plan_read_failure(&mut self, read: u64) {
+    pub(super) fn schedule_read_failure(&mut self, read: u64) {
         self.failing_reads.insert(read);
     }
 
@@ -586,7 +586,7 @@ impl FileInode {
     /// because the kernel marks their pages clean, though a process can still read them.
     pub(super) fn fail_sync(&mut self, random: &mut Random) {
         self.apply_synced();
-        self.durable = self.draw_surviving(random);
+        self.durable = self.surviving_contents(random);
         self.changes.clear();
     }
 
@@ -595,7 +595,7 @@ impl FileInode {
         self.apply_synced();
         let mut loss = Loss::Nothing;
         if !self.changes.is_empty() {
-            let left = self.draw_surviving(random);
+            let left = self.surviving_contents(random);
             if left != self.current {
                 loss = if left == self.durable { Loss::Everything } else { Loss::Parts };
             }
@@ -608,7 +608,7 @@ impl FileInode {
     }
 
     /// Randomly picks the surviving contents: the unsynced changes are lost, kept or partly kept.
-    fn draw_surviving(&mut self, random: &mut Random) -> Vec<u8> {
+    fn surviving_contents(&mut self, random: &mut Random) -> Vec<u8> {
         match random.below(4) {
             0 => self.durable.clone(),
             1 => self.current.clone(),
@@ -693,7 +693,7 @@ pub(super) enum DirectoryChange {
 
 impl DirectoryInode {
     pub(super) fn change(&mut self, change: DirectoryChange) {
-        change.perform(&mut self.current);
+        change.apply(&mut self.current);
         self.pending.push(change);
     }
 
@@ -701,7 +701,7 @@ impl DirectoryInode {
     pub(super) fn sync(&mut self) -> bool {
         let mut removes_names = false;
         for change in self.pending.drain(..) {
-            change.perform(&mut self.durable);
+            change.apply(&mut self.durable);
             removes_names |= !matches!(change, DirectoryChange::Add(..));
         }
         removes_names
@@ -718,7 +718,7 @@ impl DirectoryInode {
                 _ => random.one_in(2),
             };
             if kept {
-                change.perform(&mut self.durable);
+                change.apply(&mut self.durable);
             }
         }
         self.current = self.durable.clone();
@@ -736,7 +736,7 @@ impl DirectoryInode {
 }
 
 impl DirectoryChange {
-    fn perform(&self, entries: &mut BTreeMap<String, u64>) {
+    fn apply(&self, entries: &mut BTreeMap<String, u64>) {
         match self {
             DirectoryChange::Add(name, inode) => {
                 entries.insert(name.clone(), *inode);

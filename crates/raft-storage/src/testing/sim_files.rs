@@ -45,17 +45,17 @@ impl SimFiles {
     /// returns an error, though it may still take effect. All later operations fail until
     /// [`SimFiles::restart`]. `None` cancels the crash.
     pub fn crash_at(&self, operation: Option<u64>) {
-        self.disk().plan_crash(operation);
+        self.disk().schedule_crash(operation);
     }
 
     /// Makes the given operation fail. A restart cancels the fault.
     pub fn fail_at(&self, operation: u64, failure: Failure) {
-        self.disk().plan_failure(operation, failure);
+        self.disk().schedule_failure(operation, failure);
     }
 
     /// Makes the given read (see [`SimCounters::reads`]) fail. A restart cancels the fault.
     pub fn fail_read_at(&self, read: u64) {
-        self.disk().plan_read_failure(read);
+        self.disk().schedule_read_failure(read);
     }
 
     /// Limits the total size of all files. Writes beyond the limit fail.
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_planned_operation_fails_and_after_a_crash_all_do() {
+    fn an_injected_error_fails_one_operation_and_a_crash_fails_all() {
         let files = SimFiles::new(1);
         let file = files.create("file").unwrap();
         let now = files.counters().operations;
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_planned_read_fails_once() {
+    fn an_injected_read_error_fails_one_read() {
         let files = SimFiles::new(1);
         let file = files.create("file").unwrap();
         file.write_at(0, b"x").unwrap();

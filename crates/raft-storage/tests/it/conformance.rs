@@ -71,7 +71,7 @@ impl LogFixture for OsSegments {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
         // Each start needs a fresh seed, because segment ids are derived from it.
         self.seed += 1_000_000;
-        let files = OsFiles::new(self.directory.path()).expect("the directory is there");
+        let files = OsFiles::new(self.directory.path()).expect("open directory");
         let mut config = SegmentsConfig::new(NodeId(1), 7, self.seed, bootstrap.clone());
         config.segment_bytes = 64 * 1024;
         Ok(Box::new(SegmentLog::open(Arc::new(files), config)?))
@@ -120,7 +120,7 @@ impl LogFixture for MemoryLogs {
 }
 
 #[test]
-fn the_log_in_memory_passes_all_checks() {
+fn the_in_memory_log_passes_all_checks() {
     log_store(&mut |_| Box::new(MemoryLogs { disk: MemoryLogDisk::new() }));
 }
 
@@ -129,8 +129,8 @@ struct MemoryStates {
 }
 
 impl StateFixture for MemoryStates {
-    fn open(&mut self, spaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError> {
-        Ok(Box::new(MemoryState::open(&self.disk, spaces)?))
+    fn open(&mut self, keyspaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError> {
+        Ok(Box::new(MemoryState::open(&self.disk, keyspaces)?))
     }
 
     fn restart(&mut self) {
@@ -139,12 +139,12 @@ impl StateFixture for MemoryStates {
 
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore> {
         let files = Arc::new(SimFiles::new(1));
-        Arc::new(FileSnapshots::open(files).expect("a new store opens"))
+        Arc::new(FileSnapshots::open(files).expect("open new store"))
     }
 }
 
 #[test]
-fn the_state_in_memory_passes_all_checks() {
+fn the_in_memory_state_passes_all_checks() {
     state_store(&mut |_| Box::new(MemoryStates { disk: MemoryDisk::new() }));
     state_store(&mut |seed| Box::new(MemoryStates { disk: MemoryDisk::with_seed(seed) }));
 }
@@ -183,7 +183,7 @@ struct OsSnapshots {
 impl SnapshotFixture for OsSnapshots {
     fn open(&mut self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
         let files: Arc<dyn Files> =
-            Arc::new(OsFiles::new(self.directory.path()).expect("the directory is there"));
+            Arc::new(OsFiles::new(self.directory.path()).expect("open directory"));
         Ok(Arc::new(FileSnapshots::open(files)?))
     }
 

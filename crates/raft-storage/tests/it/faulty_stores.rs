@@ -107,7 +107,7 @@ impl FilesWithoutSync {
         FilesWithoutSync { files: SimFiles::new(seed), syncs_files, syncs_dirs }
     }
 
-    fn plan_crash(&self, operation: u64) -> bool {
+    fn schedule_crash(&self, operation: u64) -> bool {
         self.files.crash_at(Some(self.files.counters().operations + operation));
         true
     }
@@ -122,7 +122,7 @@ impl LogFixture for FilesWithoutSync {
     }
 
     fn crash_at(&mut self, operation: u64) -> bool {
-        self.plan_crash(operation)
+        self.schedule_crash(operation)
     }
 
     fn fail_at(&mut self, _operation: u64) -> bool {
@@ -140,7 +140,7 @@ impl SnapshotFixture for FilesWithoutSync {
     }
 
     fn crash_at(&mut self, operation: u64) -> bool {
-        self.plan_crash(operation)
+        self.schedule_crash(operation)
     }
 
     fn restart(&mut self) {

@@ -18,7 +18,7 @@ const FLIPS: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     /// The latest state was recovered.
-    Whole,
+    Intact,
     /// An earlier state was recovered.
     Earlier,
     /// Opening failed with an error that reports the corruption.
@@ -26,7 +26,7 @@ enum Outcome {
 }
 
 #[test]
-fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
+fn a_corrupt_state_is_rejected_or_recovers_to_a_past_commit() {
     let directory = temp_dir();
     let states = make_state(directory.path());
     let outcomes = each_damage(directory.path(), |damaged| {
@@ -36,11 +36,11 @@ fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
     for (case @ (file, damage), found) in &outcomes {
         let allowed: &[Outcome] = match (file.as_str(), *damage) {
             // These files are never read.
-            ("IDENTITY" | "OPTIONS-" | ".log", _) => &[Outcome::Whole],
+            ("IDENTITY" | "OPTIONS-" | ".log", _) => &[Outcome::Intact],
             // An earlier state loses nothing: the node applies the missing entries from its Raft
             // log, or fails to start if the log no longer has them.
-            ("MANIFEST-", "cut" | "flipped") => {
-                &[Outcome::Whole, Outcome::Earlier, Outcome::Rejected]
+            ("MANIFEST-", "truncated" | "flipped") => {
+                &[Outcome::Intact, Outcome::Earlier, Outcome::Rejected]
             }
             _ => &[Outcome::Rejected],
         };
@@ -50,7 +50,7 @@ fn a_damaged_state_is_rejected_or_complete_or_an_earlier_one() {
 }
 
 #[test]
-fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
+fn a_corrupt_log_loses_entries_only_if_it_was_not_idle_before() {
     for is_idle in [false, true] {
         let directory = temp_dir();
         let states = make_log(directory.path(), is_idle);
@@ -63,10 +63,10 @@ fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
         });
         for (case @ (file, damage), found) in &outcomes {
             let allowed: &[Outcome] = match (file.as_str(), *damage) {
-                ("IDENTITY" | "OPTIONS-" | "durable", _) => &[Outcome::Whole],
-                (".log", "cut" | "gone") if !is_idle => &[Outcome::Earlier],
+                ("IDENTITY" | "OPTIONS-" | "durable", _) => &[Outcome::Intact],
+                (".log", "truncated" | "deleted") if !is_idle => &[Outcome::Earlier],
                 (".log", "flipped") if !is_idle => &[Outcome::Earlier, Outcome::Rejected],
-                ("MANIFEST-", "cut" | "flipped") => &[Outcome::Whole, Outcome::Rejected],
+                ("MANIFEST-", "truncated" | "flipped") => &[Outcome::Intact, Outcome::Rejected],
                 _ => &[Outcome::Rejected],
             };
             let right = found.keys().all(|found| allowed.contains(found));
@@ -79,15 +79,15 @@ fn a_damaged_log_loses_entries_only_if_it_was_not_idle_before() {
 /// Classifies the recovered state. `states` lists all past states, newest last.
 fn outcome_of<T: PartialEq>(found: Result<T, StorageError>, states: &[T]) -> Outcome {
     match found {
-        Ok(found) if states.last() == Some(&found) => Outcome::Whole,
+        Ok(found) if states.last() == Some(&found) => Outcome::Intact,
         Ok(found) if states.contains(&found) => Outcome::Earlier,
-        Ok(_) => panic!("what was found was never there"),
+        Ok(_) => panic!("recovered a state that never existed"),
         Err(
             StorageError::Corrupt { .. }
             | StorageError::BrokenLog { .. }
             | StorageError::Rejected { .. },
         ) => Outcome::Rejected,
-        Err(error) => panic!("the error does not say that something is damaged: {error}"),
+        Err(error) => panic!("the error does not report corruption: {error}"),
     }
 }
 
@@ -100,7 +100,7 @@ fn each_damage(
     let mut outcomes = BTreeMap::<_, BTreeMap<_, _>>::new();
     let files = files_below(original);
     for file in &files {
-        let whole = fs::read(original.join(file)).expect("reads");
+        let whole = fs::read(original.join(file)).expect("read file");
         let mut try_damage = |damage, contents: Option<&[u8]>| {
             let damaged = temp_dir();
             for other in files.iter().filter(|other| *other != file) {
@@ -108,13 +108,14 @@ fn each_damage(
             }
             if let Some(contents) = contents {
                 let path = damaged.path().join(file);
-                fs::create_dir_all(path.parent().expect("has one")).expect("is made");
-                fs::write(path, contents).expect("is damaged");
+                fs::create_dir_all(path.parent().expect("the path has a parent"))
+                    .expect("create directory");
+                fs::write(path, contents).expect("write corrupted file");
             }
             let counts = outcomes.entry((kind_of(file), damage)).or_default();
             *counts.entry(check(damaged.path())).or_default() += 1;
         };
-        try_damage("gone", None);
+        try_damage("deleted", None);
         for at in (0..FLIPS).map(|flip| flip * whole.len() / FLIPS) {
             let mut flipped = whole.clone();
             if let Some(byte) = flipped.get_mut(at) {
@@ -123,15 +124,15 @@ fn each_damage(
             }
         }
         for part in (0..4).filter(|_| !whole.is_empty()) {
-            try_damage("cut", Some(&whole[..whole.len() * part / 4]));
+            try_damage("truncated", Some(&whole[..whole.len() * part / 4]));
         }
     }
     outcomes
 }
 
 fn copy_file(to: &Path, from: &Path) {
-    fs::create_dir_all(to.parent().expect("has one")).expect("is made");
-    fs::copy(from, to).expect("is copied");
+    fs::create_dir_all(to.parent().expect("the path has a parent")).expect("create directory");
+    fs::copy(from, to).expect("copy file");
 }
 
 /// The name of a file without its number.
@@ -143,10 +144,10 @@ fn kind_of(file: &str) -> String {
 /// The files under a directory, excluding lock files and info logs.
 fn files_below(directory: &Path) -> Vec<String> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(directory).expect("is there") {
-        let entry = entry.expect("reads");
-        let name = entry.file_name().into_string().expect("is UTF-8");
-        if entry.file_type().expect("has one").is_dir() {
+    for entry in fs::read_dir(directory).expect("list directory") {
+        let entry = entry.expect("read directory entry");
+        let name = entry.file_name().into_string().expect("file name is UTF-8");
+        if entry.file_type().expect("read file type").is_dir() {
             let below = files_below(&entry.path());
             files.extend(below.into_iter().map(|file| format!("{name}/{file}")));
         } else if !name.eq_ignore_ascii_case("lock") && !name.starts_with("LOG") {
@@ -161,15 +162,17 @@ type Rows = Vec<(Bytes, Bytes)>;
 
 /// Creates a state with several flushes. Returns its rows after each flush.
 fn make_state(directory: &Path) -> Vec<Rows> {
-    let store = open_state(directory).expect("opens");
+    let store = open_state(directory).expect("open store");
     let mut states = vec![Rows::new()];
     for number in 0..60_u32 {
         let key = Bytes::copy_from_slice(&number.to_be_bytes());
         let value = Bytes::from(vec![number as u8; 300]);
-        store.commit(vec![Mutation::Put(Keyspace(number as u8 % 2), key, value)]).expect("commits");
+        store
+            .commit(vec![Mutation::Put(Keyspace(number as u8 % 2), key, value)])
+            .expect("commit batch");
         if number % 20 == 19 {
-            store.flush().expect("flushes");
-            states.push(rows(&store).expect("reads"));
+            store.flush().expect("flush state");
+            states.push(rows(&store).expect("read state"));
         }
     }
     states
@@ -184,8 +187,8 @@ fn open_state(directory: &Path) -> Result<RocksState, StorageError> {
 fn rows(store: &RocksState) -> Result<Rows, StorageError> {
     let view = store.view();
     let mut rows = Rows::new();
-    for space in [Keyspace(0), Keyspace(1)] {
-        for row in view.scan(space, b"", None, Order::Ascending) {
+    for keyspace in [Keyspace(0), Keyspace(1)] {
+        for row in view.scan(keyspace, b"", None, Order::Ascending) {
             rows.push(row?);
         }
     }
@@ -195,16 +198,17 @@ fn rows(store: &RocksState) -> Result<Rows, StorageError> {
 /// Writes 20 groups. Returns the term and the last index after each. With `is_idle`, calls `idle`
 /// after the last group.
 fn make_log(directory: &Path, is_idle: bool) -> Vec<(u64, u64)> {
-    let mut log = open_log(directory).expect("opens");
+    let mut log = open_log(directory).expect("open store");
     let mut states = vec![(0, 0)];
     for number in 1..=20 {
         let entries = (0..3).map(|at| entry(number, number * 3 + at - 2)).collect();
         let hard_state = HardState { term: Term(number), vote: Some(NodeId(1)) };
-        log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)]).expect("writes");
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)])
+            .expect("write to log");
         states.push((number, number * 3));
     }
     if is_idle {
-        log.idle().expect("idles");
+        log.idle().expect("idle the log");
     }
     states
 }

@@ -23,7 +23,7 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
         write_until_killed(Path::new(&directory));
     }
     let spawner = Spawner::acquire();
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let mut acknowledged = 0;
     for kill in 0..50_u64 {
         acknowledged = write_and_kill(&spawner, directory.path(), kill, acknowledged);
@@ -35,7 +35,7 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
         assert_eq!(found.log.last().index, Index(2 * group), "{context}");
         let (mut next, reader) = (found.log.first_index(), log.reader());
         while next.0 <= 2 * group {
-            let read = reader.read(next, Index(2 * group), u64::MAX).expect("is there");
+            let read = reader.read(next, Index(2 * group), u64::MAX).expect("read entries");
             for read in read {
                 assert_eq!(read, entry(next.0), "{context}");
                 next = next.next();
@@ -43,24 +43,24 @@ fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
         }
         acknowledged = group;
     }
-    assert!(acknowledged > 100, "the processes hardly wrote: {acknowledged} groups");
+    assert!(acknowledged > 100, "the children wrote only {acknowledged} groups");
 }
 
 /// Starts a writing child process and kills it some groups later. Returns the number of the last
 /// group that it acknowledged.
 fn write_and_kill(spawner: &Spawner, directory: &Path, kill: u64, before: u64) -> u64 {
     let mut child =
-        spawner.rerun(module_path!(), NAME).env(DIRECTORY, directory).spawn().expect("starts");
-    let lines = BufReader::new(child.stdout.take().expect("is piped")).lines();
+        spawner.rerun(module_path!(), NAME).env(DIRECTORY, directory).spawn().expect("spawn child");
+    let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let mut child = Worker(child);
-    let groups = lines.map(|line| line.expect("reads what the process says"));
+    let groups = lines.map(|line| line.expect("read the child's output"));
     let mut groups = groups.filter_map(|line| line.strip_prefix("group ")?.parse().ok());
-    let awaited = usize::try_from(kill * 7 % 60).expect("is small");
+    let awaited = usize::try_from(kill * 7 % 60).expect("the count fits in usize");
     let mut last = groups.by_ref().take(awaited).last().unwrap_or(before);
     // Kill it immediately, or during one of the next groups.
     std::thread::sleep(Duration::from_micros(kill * 97 % 1_500));
-    child.0.kill().expect("is killed");
-    child.0.wait().expect("ends");
+    child.0.kill().expect("kill child");
+    child.0.wait().expect("wait for child");
     last = groups.last().unwrap_or(last);
     last
 }
@@ -82,24 +82,25 @@ fn write_until_killed(directory: &Path) -> ! {
     let mut summary = log.recovered().log.clone();
     for group in log.recovered().hard_state.term.0 + 1.. {
         let entries = vec![entry(2 * group - 1), entry(2 * group)];
-        entries.iter().for_each(|entry| summary.append(entry).expect("follows"));
+        entries.iter().for_each(|entry| summary.append(entry).expect("entries are consecutive"));
         let hard_state = HardState { term: Term(group), vote: Some(NodeId(group)) };
         let mut writes = vec![LogWrite::HardState(hard_state), LogWrite::Append(entries)];
         if group % 40 == 0 {
             let kept = Index(2 * group - 30);
-            writes.push(LogWrite::Purge(summary.meta_at(kept).expect("is there")));
+            writes
+                .push(LogWrite::Purge(summary.meta_at(kept).expect("the log contains the index")));
             summary.purge(kept);
         }
-        log.write(&writes).expect("writes");
+        log.write(&writes).expect("write to log");
         if group % 9 == 0 {
-            log.idle().expect("idles");
+            log.idle().expect("idle the log");
         }
         // Exit if the parent is gone.
         if writeln!(std::io::stdout(), "group {group}").is_err() {
             std::process::exit(1);
         }
     }
-    unreachable!("the numbers do not end before the process does")
+    unreachable!("the child is killed before the counter overflows")
 }
 
 fn open(directory: &Path) -> RocksLog {
@@ -107,7 +108,7 @@ fn open(directory: &Path) -> RocksLog {
     let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap);
     // A small memtable, so that flushes are frequent.
     config.write_buffer_bytes = 64 * 1024;
-    RocksLog::open(directory, config).expect("opens")
+    RocksLog::open(directory, config).expect("open store")
 }
 
 fn entry(index: u64) -> Entry {

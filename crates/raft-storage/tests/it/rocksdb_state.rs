@@ -28,15 +28,15 @@ struct RocksStates {
 }
 
 impl StateFixture for RocksStates {
-    fn open(&mut self, spaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError> {
-        Ok(Box::new(RocksState::open(&self.directory.path().join("state"), spaces, small())?))
+    fn open(&mut self, keyspaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError> {
+        Ok(Box::new(RocksState::open(&self.directory.path().join("state"), keyspaces, small())?))
     }
 
     fn restart(&mut self) {}
 
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore> {
         if self.streamed {
-            return Arc::new(FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("opens"));
+            return Arc::new(FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("open store"));
         }
         Arc::new(snapshots(self.directory.path()))
     }
@@ -60,7 +60,7 @@ fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
     assert_eq!(durable(&store), 0, "committed, not flushed");
     store.flush().unwrap();
     put(&store, 2);
-    assert_eq!(durable(&store), 1, "the older value, as the files have it");
+    assert_eq!(durable(&store), 1, "the SST files hold the older value");
     assert_eq!(read(&*store.view()), 2);
     assert!(store.size_bytes() > 0);
     drop(store);
@@ -124,7 +124,7 @@ fn reclaim_frees_the_space_of_deleted_values() {
 }
 
 #[test]
-fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
+fn tombstones_of_unflushed_rows_leave_the_other_rows_in_use() {
     let directory = temp_dir();
     let store = open(directory.path());
     let key = |number: u8| Bytes::from(vec![number]);
@@ -142,7 +142,7 @@ fn deletions_of_rows_that_never_reached_a_file_leave_the_others_in_use() {
 }
 
 #[test]
-fn files_are_merged_only_if_there_is_space() {
+fn files_are_compacted_only_if_there_is_space() {
     let directory = temp_dir();
     let store = open(directory.path());
     let tables = || {
@@ -157,18 +157,18 @@ fn files_are_merged_only_if_there_is_space() {
         store.flush().unwrap();
         assert!(store.keep_compactions_within(0).unwrap() > 0);
     }
-    assert_eq!(tables(), 40, "nothing was merged");
+    assert_eq!(tables(), 40, "nothing was compacted");
     assert_eq!(store.keep_compactions_within(u64::MAX).unwrap(), 0, "there is room for everything");
     let began = Instant::now();
     while tables() == 40 {
-        assert!(began.elapsed() < Duration::from_secs(60), "nothing is merged");
+        assert!(began.elapsed() < Duration::from_secs(60), "no compaction ran");
         std::thread::yield_now();
     }
     assert_eq!(read(&*store.view()), 20);
 }
 
 #[test]
-fn a_checkpoint_links_tables() {
+fn a_checkpoint_hard_links_sst_files() {
     let directory = temp_dir();
     let store = open(directory.path());
     let snapshots = snapshots(directory.path());
@@ -181,7 +181,7 @@ fn a_checkpoint_links_tables() {
         let known =
             name == "CURRENT" || name.starts_with("MANIFEST-") || name.starts_with("OPTIONS-");
         let table = name.ends_with(".sst");
-        assert!(known || table, "{name} is no part of a snapshot");
+        assert!(known || table, "{name} is not part of a snapshot");
         if table {
             assert_eq!(fs::metadata(target.join(&name)).unwrap().nlink(), 2, "{name} is linked");
             tables += 1;
@@ -195,21 +195,21 @@ fn a_checkpoint_links_tables() {
 /// A 100 GB state has at least 1,500 SST files, and a process with many clients may have few file
 /// descriptors to spare.
 #[test]
-fn a_checkpoint_of_many_tables_holds_few_of_them_open() {
+fn a_checkpoint_of_many_sst_files_keeps_few_of_them_open() {
     let directory = temp_dir();
-    let names: Vec<String> = (0..200).map(|number| format!("space-{number}")).collect();
+    let names: Vec<String> = (0..200).map(|number| format!("keyspace-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let store = RocksState::open(&directory.path().join("state"), &names, small()).unwrap();
-    let spaces = || (0..names.len()).map(|number| Keyspace(number as u8));
-    let put = |space| Mutation::Put(space, Bytes::from("k"), Bytes::from("v"));
-    store.commit(spaces().map(put).collect()).unwrap();
+    let keyspaces = || (0..names.len()).map(|number| Keyspace(number as u8));
+    let put = |keyspace| Mutation::Put(keyspace, Bytes::from("k"), Bytes::from("v"));
+    store.commit(keyspaces().map(put).collect()).unwrap();
     let snapshots = snapshots(directory.path());
     let mut sink = snapshots.create().unwrap();
     let view = store.checkpoint().unwrap().write(&mut *sink).unwrap();
     let target = sink.directory().unwrap();
     assert!(list(&target).iter().filter(|name| name.ends_with(".sst")).count() >= names.len());
-    for space in spaces() {
-        assert_eq!(view.scan(space, b"", None, Order::Ascending).count(), 1);
+    for keyspace in keyspaces() {
+        assert_eq!(view.scan(keyspace, b"", None, Order::Ascending).count(), 1);
         let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(Result::ok);
         let open = open.filter_map(|file| fs::read_link(file.path()).ok());
         let tables = open.filter(|path| path.starts_with(&target)).count();
@@ -235,7 +235,7 @@ fn a_replaced_state_is_removed_with_its_last_view() {
 }
 
 #[test]
-fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
+fn after_a_crash_during_an_install_the_state_is_the_old_or_the_new_one() {
     let directory = temp_dir();
     let root = directory.path().join("state");
     let store = open(directory.path());
@@ -270,7 +270,7 @@ fn after_a_crash_during_an_installation_the_state_is_the_old_or_the_new_one() {
 }
 
 #[test]
-fn incomplete_files_of_a_crash_are_removed() {
+fn files_left_by_a_crash_are_removed() {
     let directory = temp_dir();
     let root = directory.path().join("state");
     // Without an identity the creation did not finish.
@@ -315,7 +315,7 @@ fn memory_and_rocksdb_read_each_others_snapshots() {
     (1..=2_000).for_each(|number| put(&on_disk, number));
     snapshot(&on_disk, &snapshots);
 
-    let in_memory = MemoryState::open(&MemoryDisk::new(), &SPACES).unwrap();
+    let in_memory = MemoryState::open(&MemoryDisk::new(), &KEYSPACES).unwrap();
     in_memory.install(&mut *snapshots.open_newest().unwrap()).unwrap();
     assert_eq!(all(&*in_memory.view()), all(&*on_disk.view()));
     put(&in_memory, 2_001);
@@ -331,10 +331,10 @@ fn memory_and_rocksdb_read_each_others_snapshots() {
 /// The state is compacted while it is written. Compacting all of it at once later would need a lot
 /// of space.
 #[test]
-fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
+fn an_installed_state_from_memory_is_compacted_though_other_compactions_wait() {
     let directory = temp_dir();
     let snapshots = snapshots(directory.path());
-    let in_memory = MemoryState::open(&MemoryDisk::new(), &SPACES).unwrap();
+    let in_memory = MemoryState::open(&MemoryDisk::new(), &KEYSPACES).unwrap();
     let value = random_bytes(1024 * 1024);
     let row = |key| Mutation::Put(Keyspace(1), Bytes::copy_from_slice(&[key]), value.clone());
     in_memory.commit((0..64).map(row).collect()).unwrap();
@@ -342,10 +342,10 @@ fn an_installed_state_from_memory_is_merged_though_other_merges_wait() {
 
     let mut config = small();
     config.options.compactions_wait_for_space = true;
-    let on_disk = RocksState::open(&directory.path().join("state"), &SPACES, config).unwrap();
+    let on_disk = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
     on_disk.install(&mut *snapshots.open_newest().unwrap()).unwrap();
-    let merging = on_disk.keep_compactions_within(0).unwrap();
-    assert!(merging < 2 * 1024 * 1024, "a merge needs {merging} bytes for a while");
+    let needed = on_disk.keep_compactions_within(0).unwrap();
+    assert!(needed < 2 * 1024 * 1024, "a compaction needs {needed} bytes");
 }
 
 #[test]
@@ -371,27 +371,27 @@ fn a_wrong_directory_is_rejected() {
     let directory = temp_dir();
     let root = directory.path().join("state");
     let store = open(directory.path());
-    let rejected = |spaces: &[&str], config, what: &str| {
-        let error = RocksState::open(&root, spaces, config).err().expect("is rejected");
+    let rejected = |keyspaces: &[&str], config, what: &str| {
+        let error = RocksState::open(&root, keyspaces, config).err().expect("opening must fail");
         assert!(matches!(error, StorageError::Rejected { .. }), "{error}");
         assert!(error.to_string().contains(what), "{error}");
         assert!(error.to_string().contains("state"), "{error}");
     };
-    rejected(&SPACES, small(), "another process uses it");
+    rejected(&KEYSPACES, small(), "another process uses it");
     let view = store.view();
     drop(store);
-    rejected(&SPACES, small(), "drop all views");
+    rejected(&KEYSPACES, small(), "drop all views");
     drop(view);
-    rejected(&SPACES, RocksConfig { node: NodeId(2), ..small() }, "belongs to node");
-    rejected(&SPACES, RocksConfig { cluster: 8, ..small() }, "belongs to cluster");
-    rejected(&["one"], small(), "written with the spaces");
-    rejected(&["one", "two", "three"], small(), "written with the spaces");
+    rejected(&KEYSPACES, RocksConfig { node: NodeId(2), ..small() }, "belongs to node");
+    rejected(&KEYSPACES, RocksConfig { cluster: 8, ..small() }, "belongs to cluster");
+    rejected(&["one"], small(), "written with the keyspaces");
+    rejected(&["one", "two", "three"], small(), "written with the keyspaces");
     let id = open(directory.path()).storage_id();
-    let again = RocksState::open(&root, &SPACES, RocksConfig { seed: 99, ..small() }).unwrap();
+    let again = RocksState::open(&root, &KEYSPACES, RocksConfig { seed: 99, ..small() }).unwrap();
     assert_eq!(again.storage_id(), id, "another seed does not change the id");
 }
 
-const SPACES: [&str; 2] = ["one", "two"];
+const KEYSPACES: [&str; 2] = ["one", "two"];
 
 /// Small memtables, so that flushes and compactions are frequent.
 fn small() -> RocksConfig {
@@ -403,7 +403,7 @@ fn small() -> RocksConfig {
 }
 
 fn open(directory: &Path) -> RocksState {
-    RocksState::open(&directory.join("state"), &SPACES, small()).expect("opens")
+    RocksState::open(&directory.join("state"), &KEYSPACES, small()).expect("open store")
 }
 
 /// Commits a number as the value of the key `number`, and a row whose key is the number.
@@ -415,36 +415,38 @@ fn put(store: &dyn StateStore, number: u64) {
             Mutation::Put(Keyspace(0), Bytes::from_static(b"number"), bytes.clone()),
             Mutation::Put(Keyspace(1), bytes, value),
         ])
-        .expect("commits");
+        .expect("commit batch");
 }
 
 /// The value of the key `number`.
 fn read(view: &dyn StateView) -> u64 {
-    number(view.get(Keyspace(0), b"number").expect("reads"))
+    number(view.get(Keyspace(0), b"number").expect("read state"))
 }
 
 fn all(view: &dyn StateView) -> Vec<(Bytes, Bytes)> {
-    let rows = |space| view.scan(Keyspace(space), b"", None, Order::Ascending);
-    rows(0).chain(rows(1)).collect::<Result<_, _>>().expect("reads")
+    let rows = |keyspace| view.scan(Keyspace(keyspace), b"", None, Order::Ascending);
+    rows(0).chain(rows(1)).collect::<Result<_, _>>().expect("read state")
 }
 
 fn durable(store: &RocksState) -> u64 {
-    number(store.durable_get(Keyspace(0), b"number").expect("reads"))
+    number(store.durable_get(Keyspace(0), b"number").expect("read state"))
 }
 
 fn number(value: Option<Bytes>) -> u64 {
-    value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().expect("eight bytes")))
+    value.map_or(0, |value| {
+        u64::from_be_bytes(value[..].try_into().expect("the counter is 8 bytes"))
+    })
 }
 
 fn snapshot(store: &dyn StateStore, snapshots: &FileSnapshots) {
-    let mut sink = snapshots.create().expect("creates");
-    store.checkpoint().expect("prepares").write(&mut *sink).expect("writes");
-    sink.finish(meta()).expect("finishes");
+    let mut sink = snapshots.create().expect("create snapshot");
+    store.checkpoint().expect("prepare checkpoint").write(&mut *sink).expect("write checkpoint");
+    sink.finish(meta()).expect("finish snapshot");
 }
 
 fn snapshots(directory: &Path) -> FileSnapshots {
-    let files = OsFiles::new(directory.join("snapshots")).expect("is made");
-    FileSnapshots::open(Arc::new(files)).expect("opens")
+    let files = OsFiles::new(directory.join("snapshots")).expect("create directory");
+    FileSnapshots::open(Arc::new(files)).expect("open store")
 }
 
 fn meta() -> SnapshotMeta {
@@ -452,17 +454,19 @@ fn meta() -> SnapshotMeta {
 }
 
 fn list(directory: &Path) -> Vec<String> {
-    let entries = fs::read_dir(directory).expect("is there");
-    let name = |entry: Result<fs::DirEntry, _>| entry.expect("reads").file_name().into_string();
-    let mut names: Vec<_> = entries.map(|entry| name(entry).expect("is UTF-8")).collect();
+    let entries = fs::read_dir(directory).expect("list directory");
+    let name = |entry: Result<fs::DirEntry, _>| {
+        entry.expect("read directory entry").file_name().into_string()
+    };
+    let mut names: Vec<_> = entries.map(|entry| name(entry).expect("file name is UTF-8")).collect();
     names.sort();
     names
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("is made");
+    fs::create_dir_all(to).expect("create directory");
     for name in list(from) {
-        fs::copy(from.join(&name), to.join(&name)).expect("is copied");
+        fs::copy(from.join(&name), to.join(&name)).expect("copy file");
     }
 }
 

@@ -24,17 +24,17 @@ const DIRECTORY: &str = "BALSA_KILLED_DIR";
 const SEED: &str = "BALSA_KILLED_SEED";
 
 const KILLS: u64 = 200;
-const SPACES: [&str; 3] = ["one", "two", "three"];
+const KEYSPACES: [&str; 3] = ["one", "two", "three"];
 const COUNTER: &[u8] = b"counter";
 
 #[test]
 fn killed_at_200_random_points_the_state_equals_a_replay() {
     if let Ok(directory) = std::env::var(DIRECTORY) {
-        let seed = std::env::var(SEED).expect("comes with the directory");
-        run_worker(Path::new(&directory), seed.parse().expect("a number"));
+        let seed = std::env::var(SEED).expect("the seed is set with the directory");
+        run_worker(Path::new(&directory), seed.parse().expect("parse the seed"));
     }
     let spawner = Spawner::acquire();
-    let temporary = tempfile::tempdir().expect("a temporary directory");
+    let temporary = tempfile::tempdir().expect("create temp dir");
     let directory = temporary.path().join("victim");
     let mut replay = Replay::new();
     let mut kills = BTreeMap::<&str, u64>::new();
@@ -42,7 +42,7 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
     for seed in 1..=KILLS {
         last = kill(&spawner, &directory, seed, last);
         *kills.entry(last.activity).or_default() += 1;
-        let store = open(&directory).expect("opens after any interrupted operation");
+        let store = open(&directory).expect("reopen the store after a kill");
         let view = store.view();
         let found = counter(&*view);
         let context = format!("seed {seed}, killed {} after {}", last.activity, last.committed);
@@ -53,11 +53,11 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
         );
         assert!(found <= last.committed + 1, "{context}: {found} found");
         assert_eq!(digest(&*view), replay.digest(found), "{context}: the state at {found}");
-        let durable = store.durable_get(Keyspace(0), COUNTER).expect("reads");
-        assert_eq!(number(durable), found, "{context}: what is found after a crash is durable");
+        let durable = store.durable_get(Keyspace(0), COUNTER).expect("read state");
+        assert_eq!(number(durable), found, "{context}: the recovered state is durable");
         drop((view, store));
         if seed % 5 == 0 {
-            the_newest_snapshot_is_whole(&directory, temporary.path(), &mut replay, &context);
+            check_newest_snapshot(&directory, temporary.path(), &mut replay, &context);
         }
         last.durable = found;
         last.committed = found;
@@ -120,18 +120,18 @@ fn kill(spawner: &Spawner, directory: &Path, seed: u64, before: Report) -> Repor
     let mut line = String::new();
     while !event.is_empty() && seen_events <= draw(seed, 2, most) {
         line.clear();
-        let length = lines.read_line(&mut line).expect("reads what the process says");
-        assert!(length > 0, "seed {seed}: the process ended by itself");
+        let length = lines.read_line(&mut line).expect("read the child's output");
+        assert!(length > 0, "seed {seed}: the child exited unexpectedly");
         last.record(line.trim_end());
         seen_events += usize::from(line.starts_with(event));
     }
     // Kill it immediately, or during its current activity.
     let most_us = if event.is_empty() { 30_000 } else { 4_000 };
     std::thread::sleep(Duration::from_micros(draw(seed, 3, most_us) as u64));
-    worker.0.kill().expect("is killed");
-    worker.0.wait().expect("ends");
+    worker.0.kill().expect("kill child");
+    worker.0.wait().expect("wait for child");
     for line in lines.lines() {
-        last.record(&line.expect("reads what the process said"));
+        last.record(&line.expect("read the child's output"));
     }
     last
 }
@@ -146,8 +146,8 @@ impl Worker {
             .env(DIRECTORY, directory)
             .env(SEED, seed.to_string())
             .spawn()
-            .expect("starts");
-        let lines = BufReader::new(child.stdout.take().expect("is piped"));
+            .expect("spawn child");
+        let lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
         (Worker(child), lines)
     }
 }
@@ -161,51 +161,51 @@ impl Drop for Worker {
 }
 
 fn run_worker(directory: &Path, seed: u64) -> ! {
-    let store = open(directory).expect("opens");
+    let store = open(directory).expect("open store");
     let snapshots = snapshots(directory);
     if store.install_unfinished() {
-        store.finish_install().expect("finishes");
+        store.finish_install().expect("finish install");
     }
     let mut number = counter(&*store.view());
     for step in 0.. {
         number += 1;
-        store.commit(batch(number)).expect("commits");
+        store.commit(batch(number)).expect("commit batch");
         report("committed", number);
         match draw(seed, 100 + step, 120) {
             0..5 => {
                 report("flushing", number);
-                store.flush().expect("flushes");
+                store.flush().expect("flush state");
                 report("durable", number);
             }
             5..9 => {
-                let checkpoint = store.checkpoint().expect("prepares");
+                let checkpoint = store.checkpoint().expect("prepare checkpoint");
                 let pinned = number;
                 for _ in 0..draw(seed, 10_000_000 + step, 60) {
                     number += 1;
-                    store.commit(batch(number)).expect("commits");
+                    store.commit(batch(number)).expect("commit batch");
                     report("committed", number);
                 }
                 report("checkpointing", pinned);
-                let mut sink = snapshots.create().expect("creates");
-                let view = checkpoint.write(&mut *sink).expect("writes");
-                assert_eq!(counter(&*view), pinned, "a checkpoint is what was pinned");
-                sink.finish(meta(pinned)).expect("finishes");
+                let mut sink = snapshots.create().expect("create snapshot");
+                let view = checkpoint.write(&mut *sink).expect("write checkpoint");
+                assert_eq!(counter(&*view), pinned, "a checkpoint holds the pinned state");
+                sink.finish(meta(pinned)).expect("finish snapshot");
                 report("durable", pinned);
             }
             9..11 if snapshots.newest().is_some() => {
-                let mut source = snapshots.open_newest().expect("is there");
+                let mut source = snapshots.open_newest().expect("open newest snapshot");
                 let index = source.meta().position.index.0;
                 report("installing", index);
-                store.install(&mut *source).expect("installs");
+                store.install(&mut *source).expect("install snapshot");
                 number = counter(&*store.view());
-                assert_eq!(number, index, "what is installed is the snapshot");
-                store.finish_install().expect("finishes");
+                assert_eq!(number, index, "the installed state is the snapshot's");
+                store.finish_install().expect("finish install");
                 report("installed", number);
             }
             _ => {}
         }
     }
-    unreachable!("the numbers do not end before the process does")
+    unreachable!("the child is killed before the counter overflows")
 }
 
 /// Reports to the parent, and exits if the parent is gone.
@@ -215,18 +215,15 @@ fn report(word: &str, number: u64) {
     }
 }
 
-fn the_newest_snapshot_is_whole(
-    directory: &Path,
-    temporary: &Path,
-    replay: &mut Replay,
-    context: &str,
-) {
+fn check_newest_snapshot(directory: &Path, temporary: &Path, replay: &mut Replay, context: &str) {
     let snapshots = snapshots(directory);
     let Some(newest) = snapshots.newest() else { return };
     let index = newest.position.index.0;
-    let elsewhere = tempfile::tempdir_in(temporary).expect("a temporary directory");
-    let store = open(elsewhere.path()).expect("opens");
-    store.install(&mut *snapshots.open_newest().expect("is there")).expect("installs");
+    let elsewhere = tempfile::tempdir_in(temporary).expect("create temp dir");
+    let store = open(elsewhere.path()).expect("open store");
+    store
+        .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
+        .expect("install snapshot");
     let view = store.view();
     assert_eq!(counter(&*view), index, "{context}: the snapshot at {index}");
     assert_eq!(digest(&*view), replay.digest(index), "{context}: the snapshot at {index}");
@@ -236,7 +233,7 @@ fn open(directory: &Path) -> Result<RocksState, StorageError> {
     let mut config = RocksConfig::new(NodeId(1), 7, 42);
     config.options.block_cache_bytes = 1024 * 1024;
     config.options.write_buffer_bytes = 64 * 1024;
-    RocksState::open(&state_dir(directory), &SPACES, config)
+    RocksState::open(&state_dir(directory), &KEYSPACES, config)
 }
 
 fn state_dir(directory: &Path) -> PathBuf {
@@ -244,8 +241,8 @@ fn state_dir(directory: &Path) -> PathBuf {
 }
 
 fn snapshots(directory: &Path) -> FileSnapshots {
-    let files = OsFiles::new(directory.join("snapshots")).expect("is made");
-    FileSnapshots::open(std::sync::Arc::new(files)).expect("opens")
+    let files = OsFiles::new(directory.join("snapshots")).expect("create directory");
+    FileSnapshots::open(std::sync::Arc::new(files)).expect("open store")
 }
 
 fn meta(index: u64) -> SnapshotMeta {
@@ -258,13 +255,13 @@ fn batch(number: u64) -> Vec<Mutation> {
     let count = Bytes::copy_from_slice(&number.to_be_bytes());
     let mut batch = vec![Mutation::Put(Keyspace(0), Bytes::from_static(COUNTER), count)];
     for at in 0..draw(number, 20, 12) as u64 {
-        let space = Keyspace(draw(number, 40 + at, 3) as u8);
+        let keyspace = Keyspace(draw(number, 40 + at, 3) as u8);
         let key = Bytes::from(format!("key {}", draw(number, 60 + at, 400)));
         batch.push(if draw(number, 80 + at, 4) == 0 {
-            Mutation::Delete(space, key)
+            Mutation::Delete(keyspace, key)
         } else {
             let value = vec![number as u8; draw(number, 100 + at, 300)];
-            Mutation::Put(space, key, Bytes::from(value))
+            Mutation::Put(keyspace, key, Bytes::from(value))
         });
     }
     batch
@@ -286,19 +283,19 @@ impl Replay {
             let number = self.digests.len() as u64;
             let mut digest = self.digests[self.digests.len() - 1];
             for mutation in batch(number) {
-                let (space, key, value) = match mutation {
-                    Mutation::Put(space, key, value) => (space, key, Some(value)),
-                    Mutation::Delete(space, key) => (space, key, None),
+                let (keyspace, key, value) = match mutation {
+                    Mutation::Put(keyspace, key, value) => (keyspace, key, Some(value)),
+                    Mutation::Delete(keyspace, key) => (keyspace, key, None),
                 };
                 let old = match &value {
-                    Some(value) => self.rows.insert((space, key.clone()), value.clone()),
-                    None => self.rows.remove(&(space, key.clone())),
+                    Some(value) => self.rows.insert((keyspace, key.clone()), value.clone()),
+                    None => self.rows.remove(&(keyspace, key.clone())),
                 };
                 if let Some(value) = old {
-                    digest = digest.wrapping_sub(row(space, &key, &value));
+                    digest = digest.wrapping_sub(row(keyspace, &key, &value));
                 }
                 if let Some(value) = value {
-                    digest = digest.wrapping_add(row(space, &key, &value));
+                    digest = digest.wrapping_add(row(keyspace, &key, &value));
                 }
             }
             self.digests.push(digest);
@@ -309,27 +306,29 @@ impl Replay {
 
 fn digest(view: &dyn StateView) -> u64 {
     let mut digest = 0_u64;
-    for space in (0..SPACES.len()).map(|space| Keyspace(space as u8)) {
-        for found in view.scan(space, b"", None, Order::Ascending) {
-            let (key, value) = found.expect("reads");
-            digest = digest.wrapping_add(row(space, &key, &value));
+    for keyspace in (0..KEYSPACES.len()).map(|keyspace| Keyspace(keyspace as u8)) {
+        for found in view.scan(keyspace, b"", None, Order::Ascending) {
+            let (key, value) = found.expect("read state");
+            digest = digest.wrapping_add(row(keyspace, &key, &value));
         }
     }
     digest
 }
 
-fn row(space: Keyspace, key: &[u8], value: &[u8]) -> u64 {
+fn row(keyspace: Keyspace, key: &[u8], value: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (space, key, value).hash(&mut hasher);
+    (keyspace, key, value).hash(&mut hasher);
     hasher.finish()
 }
 
 fn counter(view: &dyn StateView) -> u64 {
-    number(view.get(Keyspace(0), COUNTER).expect("reads"))
+    number(view.get(Keyspace(0), COUNTER).expect("read state"))
 }
 
 fn number(value: Option<Bytes>) -> u64 {
-    value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().expect("eight bytes")))
+    value.map_or(0, |value| {
+        u64::from_be_bytes(value[..].try_into().expect("the counter is 8 bytes"))
+    })
 }
 
 /// A number below `bound` that depends only on `seed` and `purpose`. Each caller passes a different

@@ -44,7 +44,7 @@ fn directories(files: &SimFiles) -> Vec<String> {
 }
 
 #[test]
-fn only_the_newest_own_snapshot_is_kept() {
+fn only_the_newest_local_snapshot_is_kept() {
     let files = SimFiles::new(1);
     let store = open(&files);
     for index in 1..=5 {
@@ -78,7 +78,9 @@ fn only_a_damaged_newest_snapshot_is_an_error() {
     assert_eq!(directories(&files), names[1..], "the damaged one is gone");
     drop(store);
     damage(&names[1]);
-    let Err(error) = FileSnapshots::open(Arc::new(files.clone())) else { panic!("it is damaged") };
+    let Err(error) = FileSnapshots::open(Arc::new(files.clone())) else {
+        panic!("corruption was not detected")
+    };
     assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
 }
 
@@ -95,7 +97,7 @@ fn a_replaced_snapshot_is_removed_after_its_last_reader() {
 }
 
 #[test]
-fn a_start_removes_incomplete_and_received_snapshots() {
+fn opening_removes_incomplete_and_received_snapshots() {
     let files = SimFiles::new(1);
     let store = open(&files);
     make(&store, 1);
@@ -113,7 +115,7 @@ fn a_start_removes_incomplete_and_received_snapshots() {
 }
 
 #[test]
-fn a_damaged_file_is_found_when_it_is_read() {
+fn a_corrupt_file_is_detected_when_it_is_read() {
     let files = SimFiles::new(1);
     let store = open(&files);
     make(&store, 1);
@@ -138,13 +140,13 @@ fn files_put_into_the_directory_belong_to_the_snapshot() {
     let mut sink = store.create().unwrap();
     sink.begin_file("meta").unwrap();
     sink.write(b"m").unwrap();
-    let directory = sink.directory().expect("a real directory");
+    let directory = sink.directory().expect("the snapshot has a real directory");
     fs::hard_link(&elsewhere, directory.join("000012.sst")).unwrap();
     sink.finish(meta(3)).unwrap();
     fs::remove_file(&elsewhere).unwrap();
 
     let mut source = store.open_newest().unwrap();
-    let directory = source.directory().expect("a real directory");
+    let directory = source.directory().expect("the snapshot has a real directory");
     assert_eq!(fs::read(directory.join("000012.sst")).unwrap(), vec![7; 600_000]);
     let mut lengths = std::collections::BTreeMap::new();
     while let Some(chunk) = source.next_chunk(100_000).unwrap() {
@@ -155,9 +157,9 @@ fn files_put_into_the_directory_belong_to_the_snapshot() {
 }
 
 /// Creates a snapshot that hard-links an existing file.
-fn make_of(store: &FileSnapshots, index: u64, table: &Path) {
+fn make_with_link(store: &FileSnapshots, index: u64, table: &Path) {
     let sink = store.create().unwrap();
-    let directory = sink.directory().expect("a real directory");
+    let directory = sink.directory().expect("the snapshot has a real directory");
     fs::hard_link(table, directory.join("000012.sst")).unwrap();
     sink.finish(meta(index)).unwrap();
 }
@@ -178,17 +180,21 @@ fn damage_between_two_snapshots_is_detected() {
     fs::write(&table, [7; 3_000]).unwrap();
     let files = OsFiles::new(temp.path().join("snapshots")).unwrap();
     let store = FileSnapshots::open(Arc::new(files)).unwrap();
-    make_of(&store, 1, &table);
-    make_of(&store, 2, &table);
+    make_with_link(&store, 1, &table);
+    make_with_link(&store, 2, &table);
     assert_eq!(read_through(&store).unwrap(), [7; 3_000]);
 
     fs::File::options().write(true).open(&table).unwrap().write_all_at(b"bad", 10).unwrap();
-    make_of(&store, 3, &table);
+    make_with_link(&store, 3, &table);
     let error = read_through(&store).unwrap_err();
     assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
 
     let other = temp.path().join("another table");
     fs::write(&other, [8; 3_000]).unwrap();
-    make_of(&store, 4, &other);
-    assert_eq!(read_through(&store).unwrap(), [8; 3_000], "of the same name and length");
+    make_with_link(&store, 4, &other);
+    assert_eq!(
+        read_through(&store).unwrap(),
+        [8; 3_000],
+        "a different file with the same name and length"
+    );
 }

@@ -14,7 +14,7 @@ use raft_storage::{
     StateMachine, StateStore, StateView, StorageError, advance,
 };
 
-const SPACE: Keyspace = Keyspace(0);
+const KEYSPACE: Keyspace = Keyspace(0);
 const APPLIED: &[u8] = b"applied";
 const MEMBERSHIP: &[u8] = b"membership";
 const TEXT: &[u8] = b"text";
@@ -45,7 +45,7 @@ impl Appender {
     }
 
     fn text(&self) -> Vec<u8> {
-        self.store.view().get(SPACE, TEXT).unwrap().unwrap_or_default().to_vec()
+        self.store.view().get(KEYSPACE, TEXT).unwrap().unwrap_or_default().to_vec()
     }
 }
 
@@ -57,7 +57,7 @@ impl StateMachine for Appender {
     }
 
     fn durable(&self) -> Result<Index, StorageError> {
-        let applied = self.store.durable_get(SPACE, APPLIED)?;
+        let applied = self.store.durable_get(KEYSPACE, APPLIED)?;
         Ok(applied.map_or(Index::ZERO, |bytes| position(&bytes).index))
     }
 
@@ -79,7 +79,7 @@ impl StateMachine for Appender {
         if self.fault == Fault::CountsBatches {
             text.push(b'|');
         }
-        let put = |key, value| Mutation::Put(SPACE, Bytes::from_static(key), value);
+        let put = |key, value| Mutation::Put(KEYSPACE, Bytes::from_static(key), value);
         let at = self.applied.position;
         let at = [at.term.0.to_be_bytes(), at.index.0.to_be_bytes()].concat();
         let mut batch = vec![
@@ -106,7 +106,8 @@ impl StateMachine for Appender {
 
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.store.install(snapshot)?;
-        self.applied = read_applied(&*self.store.view()).expect("a snapshot says what it covers");
+        self.applied =
+            read_applied(&*self.store.view()).expect("a snapshot has an applied position");
         Ok(())
     }
 
@@ -142,8 +143,8 @@ impl SnapshotJob for LateJob {
 }
 
 fn read_applied(view: &dyn StateView) -> Option<SnapshotMeta> {
-    let position = position(&view.get(SPACE, APPLIED).unwrap()?);
-    let membership = view.get(SPACE, MEMBERSHIP).unwrap()?;
+    let position = position(&view.get(KEYSPACE, APPLIED).unwrap()?);
+    let membership = view.get(KEYSPACE, MEMBERSHIP).unwrap()?;
     let membership = Membership::decode(Membership::FORMAT, &membership).unwrap();
     Some(SnapshotMeta { position, membership })
 }

@@ -11,7 +11,7 @@ use super::super::harness::{Load, Record, STEP_TIMEOUT, TestCluster};
 
 /// The advice in the error for a damaged directory.
 const SOLUTION: &str =
-    "remove this member from the cluster and add it anew with an empty directory";
+    "remove this member from the cluster and add it again with an empty directory";
 /// The smallest write of the log, in bytes.
 const SECTOR: usize = 512;
 /// The block size of many disks: several records.
@@ -166,7 +166,7 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     }
     let log = cluster.directory().join("second.log");
     let mut second = Process::new(Spec { name: "second".to_owned(), args, log, ..spec });
-    assert_rejects(&mut second, &["another process uses it; stop that one first"]);
+    assert_rejects(&mut second, &["another process uses it; stop that process first"]);
 }
 
 /// A node with a read-only directory must fail, and must not damage the directory.

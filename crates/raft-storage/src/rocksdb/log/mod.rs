@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   identity   lock
-//!   db/        a database of its own with one column family
-//!   durable    the number of the last group, written when there is nothing to do
+//!   db/        a separate database with one column family
+//!   durable    the number of the last group, written when the log is idle
 //! ```
 //!
 //! Each group of writes is one write batch with a synced WAL. There are three kinds of rows; see
@@ -155,7 +155,7 @@ impl RocksLog {
         self.storage_id
     }
 
-    /// Runs a step that changes the disk. After an error, all later steps are rejected.
+    /// Runs a step that writes to disk. After one error, all later steps are rejected.
     fn guarded(
         &mut self,
         step: impl FnOnce(&mut RocksLog) -> Result<(), StorageError>,
@@ -173,7 +173,7 @@ impl RocksLog {
         let mut group =
             GroupBuilder { number, batch: WriteBatch::default(), written: BTreeMap::new() };
         for write in writes {
-            self.perform(write, &mut group)?;
+            self.apply(write, &mut group)?;
         }
         let GroupBuilder { mut batch, written, .. } = group;
         let previous = self.head.group.checksum;
@@ -191,14 +191,14 @@ impl RocksLog {
     }
 
     /// Applies a write to the log summary and the batch, or rejects it as invalid.
-    fn perform(&mut self, write: &LogWrite, group: &mut GroupBuilder) -> Result<(), StorageError> {
+    fn apply(&mut self, write: &LogWrite, group: &mut GroupBuilder) -> Result<(), StorageError> {
         match write {
             LogWrite::HardState(hard_state) => self.head.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries, group)?,
             LogWrite::Purge(meta) => {
                 if !self.log.holds(meta.position) {
                     return Err(
-                        self.invalid_input(format!("the log does not hold {}", meta.position))
+                        self.invalid_input(format!("the log does not contain {}", meta.position))
                     );
                 }
                 self.log.purge(meta.position.index);
@@ -229,7 +229,7 @@ impl RocksLog {
         for entry in entries {
             if entry.payload.len() > MAX_ENTRY_BYTES {
                 return Err(self.invalid_input(format!(
-                    "entry {} holds {} bytes; at most {MAX_ENTRY_BYTES} are allowed",
+                    "entry {} of {} bytes exceeds the limit of {MAX_ENTRY_BYTES}",
                     entry.index,
                     entry.payload.len()
                 )));
@@ -252,7 +252,7 @@ impl RocksLog {
         let row = self.shared.rocks.get_pinned(key);
         let row = row.map_err(|error| failed("read", self.directory(), &error))?;
         let row =
-            row.ok_or_else(|| corrupt(self.directory(), &format!("its entry {index} is gone")))?;
+            row.ok_or_else(|| corrupt(self.directory(), &format!("its entry {index} is missing")))?;
         let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(self.directory(), what))?;
         Ok(row.group)
     }
@@ -357,7 +357,7 @@ fn remove_empty_database(path: &PathBuf, config: &RocksLogConfig) -> Result<(), 
     if path.join("CURRENT").try_exists().map_err(failed)? {
         let rocks = recovery::open(path, config.write_buffer_bytes, false)?;
         if !recovery::has_no_groups(&rocks, path)? {
-            return Err(corrupt(path, "it holds a log, but the directory's identity is gone"));
+            return Err(corrupt(path, "it holds a log, but the identity file is missing"));
         }
     }
     fs::remove_dir_all(path).map_err(failed)

@@ -108,7 +108,7 @@ impl LogReader for RocksLogReader {
             }
             // If the range did not change, the entry was not purged or replaced: it is lost.
             if shared.readable().changes == before.changes {
-                return Err(corrupt(&shared.directory, &format!("its entry {first} is gone")));
+                return Err(corrupt(&shared.directory, &format!("its entry {first} is missing")));
             }
         }
     }

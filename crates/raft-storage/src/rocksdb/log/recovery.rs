@@ -54,7 +54,7 @@ pub(super) fn recover(
     let log = check_entries(rocks, directory, &head, oldest)?;
     let durable = read_durable(files)?;
     if durable.is_some_and(|durable| durable > head.group.number) {
-        return Err(corrupt(directory, "its last groups are gone, though they were durable"));
+        return Err(corrupt(directory, "its last groups are missing, although they were durable"));
     }
     Ok(Recovered { head, log })
 }
@@ -100,7 +100,7 @@ fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64,
             group.number == before.number + 1 && group.previous == before.checksum
         });
         if !linked {
-            let what = format!("its group {} does not follow the one before", group.number);
+            let what = format!("its group {} does not follow the previous group", group.number);
             return Err(corrupt(directory, &what));
         }
         oldest.get_or_insert(group.number);
@@ -108,7 +108,7 @@ fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64,
     }
     let last = before
         .filter(|last| (last.number, last.checksum) == (head.group.number, head.group.checksum));
-    let last = last.ok_or_else(|| corrupt(directory, "its head names another last group"))?;
+    let last = last.ok_or_else(|| corrupt(directory, "its head does not match its last group"))?;
     head.group = last;
     Ok(oldest.unwrap_or(last.number))
 }
@@ -132,12 +132,12 @@ fn check_entries(
         let index = row.entry.index;
         let next = log.last().index.next();
         if index != next {
-            let what = format!("it has entry {index} where entry {next} must follow");
+            let what = format!("expected entry {next}, found entry {index}");
             return Err(corrupt(directory, &what));
         }
         if row.group < group || row.group > head.group.number {
             let (found, last) = (row.group, head.group.number);
-            let what = format!("entry {index} is of group {found}, not of {group} to {last}");
+            let what = format!("entry {index} is in group {found}, expected {group} to {last}");
             return Err(corrupt(directory, &what));
         }
         group = row.group;
@@ -150,7 +150,7 @@ fn check_entries(
         })?;
     }
     if log.last() != head.end {
-        let what = format!("it ends with {}, and not with {}", log.last(), head.end);
+        let what = format!("it ends at {}, expected {}", log.last(), head.end);
         return Err(corrupt(directory, &what));
     }
     if head.group_checksum(last_group.into_iter()) != head.group.checksum {

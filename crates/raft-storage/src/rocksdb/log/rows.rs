@@ -171,7 +171,7 @@ fn key(kind: u8, number: u64) -> [u8; 9] {
 
 fn number_of(key: &[u8]) -> Result<u64, &'static str> {
     let number = key.get(1..).and_then(|number| number.try_into().ok());
-    number.map(u64::from_be_bytes).ok_or("a row's key has another length")
+    number.map(u64::from_be_bytes).ok_or("a row's key has the wrong length")
 }
 
 /// Appends the checksum to a row.
@@ -183,7 +183,7 @@ fn finish(key: &[u8], row: &mut Vec<u8>) -> u32 {
 
 /// Verifies a row's checksum. Returns the body and the checksum.
 fn check<'a>(key: &[u8], row: &'a [u8]) -> Result<(&'a [u8], u32), &'static str> {
-    let (body, checksum) = row.split_last_chunk::<CHECKSUM>().ok_or("a row is cut off")?;
+    let (body, checksum) = row.split_last_chunk::<CHECKSUM>().ok_or("a row is truncated")?;
     let checksum = u32::from_le_bytes(*checksum);
     if crc32c::crc32c_append(crc32c::crc32c(key), body) != checksum {
         return Err("a row's checksum does not match");
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_read_back_and_every_flipped_bit_is_found() {
+    fn rows_are_read_back_and_every_flipped_bit_is_detected() {
         let entry = Entry {
             term: Term(3),
             index: Index(12),

@@ -47,7 +47,7 @@ pub trait LogFixture {
 ///
 /// # Panics
 ///
-/// If a check fails. The message has the seed.
+/// If a check fails. The message includes the seed.
 pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     a_new_store_is_empty(&mut *make(1));
     reads_respect_their_limits(&mut *make(2));
@@ -68,22 +68,22 @@ pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
 fn a_new_store_is_empty(fixture: &mut dyn LogFixture) {
     let model = Model::new(bootstrap());
     for _ in 0..2 {
-        let store = fixture.open(&bootstrap()).expect("a new store opens");
+        let store = fixture.open(&bootstrap()).expect("open new store");
         assert_eq!(model.difference(&*store), None, "a new store");
-        assert_eq!(store.recovered().cut_off_bytes, 0, "nothing was there to cut off");
+        assert_eq!(store.recovered().cut_off_bytes, 0, "a new store has nothing to truncate");
         drop(store);
         fixture.restart();
     }
 }
 
 fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
-    let mut store = fixture.open(&bootstrap()).expect("a new store opens");
+    let mut store = fixture.open(&bootstrap()).expect("open new store");
     for index in 1..=50 {
-        store.write(&[LogWrite::Append(vec![command(1, index, 100)])]).expect("writes");
+        store.write(&[LogWrite::Append(vec![command(1, index, 100)])]).expect("write to log");
     }
     let reader = store.reader();
     let read = |first, last, bytes| {
-        let read = reader.read(Index(first), Index(last), bytes).expect("they are there");
+        let read = reader.read(Index(first), Index(last), bytes).expect("read entries");
         assert!(read.iter().zip(first..).all(|(entry, index)| entry.index.0 == index));
         read.len() as u64
     };
@@ -111,13 +111,13 @@ fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>)
     ];
     for write in invalid {
         let mut fixture = make(4);
-        let mut store = fixture.open(&bootstrap()).expect("a new store opens");
+        let mut store = fixture.open(&bootstrap()).expect("open new store");
         let good: Vec<_> = (1..=3).map(|index| command(1, index, 0)).collect();
-        store.write(&[LogWrite::Append(good)]).expect("writes");
+        store.write(&[LogWrite::Append(good)]).expect("write to log");
         assert!(store.write(std::slice::from_ref(&write)).is_err(), "{write:?} was accepted");
         drop(store);
         fixture.restart();
-        let store = fixture.open(&bootstrap()).expect("opens again");
+        let store = fixture.open(&bootstrap()).expect("reopen store");
         assert_eq!(store.recovered().log.last().index, Index(3), "after {write:?}");
     }
 }
@@ -126,16 +126,18 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
     let mut random = Random::new(seed);
     let mut model = Model::new(bootstrap());
     for run in 0..6 {
-        let mut store = fixture.open(&bootstrap()).expect("opens");
+        let mut store = fixture.open(&bootstrap()).expect("open store");
         let difference = model.difference(&*store);
         assert_eq!(difference, None, "seed {seed}: found in run {run}");
         for group in 0..random.below(25) {
-            store.write(&draw_group(&mut model, &mut random)).expect("writes");
+            store.write(&random_group(&mut model, &mut random)).expect("write to log");
             if random.one_in(4) {
-                store.idle().expect("idles");
+                store.idle().expect("idle the log");
             }
             if random.one_in(4) {
-                store.note_committed(Index(random.below(model.first() + 50))).expect("notes");
+                store
+                    .note_committed(Index(random.below(model.first() + 50)))
+                    .expect("note commit index");
             }
             if random.one_in(4) {
                 let difference = model.difference_in_entries(&*store);
@@ -150,7 +152,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
 }
 
 fn reads_work_during_writes(fixture: &mut dyn LogFixture) {
-    let mut store = fixture.open(&bootstrap()).expect("opens");
+    let mut store = fixture.open(&bootstrap()).expect("open store");
     let done = Arc::new(AtomicBool::new(false));
     let threads: Vec<_> = (0..2)
         .map(|seed| {
@@ -161,12 +163,12 @@ fn reads_work_during_writes(fixture: &mut dyn LogFixture) {
     let mut model = Model::new(bootstrap());
     let mut random = Random::new(77);
     for _ in 0..400 {
-        store.write(&draw_group(&mut model, &mut random)).expect("writes");
-        store.idle().expect("idles");
+        store.write(&random_group(&mut model, &mut random)).expect("write to log");
+        store.idle().expect("idle the log");
     }
     done.store(true, Ordering::Release);
     for thread in threads {
-        thread.join().expect("the checks of a reader fail");
+        thread.join().expect("a reader thread panicked");
     }
     assert_eq!(model.difference_in_entries(&*store), None, "after all writes");
 }
@@ -177,7 +179,7 @@ fn read_until(seed: u64, reader: &dyn LogReader, done: &AtomicBool) {
     while !done.load(Ordering::Acquire) {
         match reader.read(Index(first), Index(first + 20), 1 + random.below(4_000)) {
             Ok(read) => {
-                assert!(!read.is_empty(), "a read that succeeds returns something");
+                assert!(!read.is_empty(), "a successful read returns at least one entry");
                 for (entry, index) in read.iter().zip(first..) {
                     assert_eq!(entry.index.0, index, "entries are consecutive");
                 }
@@ -227,10 +229,10 @@ impl Script {
         let groups = (0..groups)
             .map(|_| {
                 let mut states = vec![model.clone()];
-                let writes = draw_group(&mut model, &mut random);
+                let writes = random_group(&mut model, &mut random);
                 for write in &writes {
                     let mut next = states[states.len() - 1].clone();
-                    next.perform(write);
+                    next.apply(write);
                     states.push(next);
                 }
                 Group { writes, states, idle_after: random.one_in(3) }
@@ -317,17 +319,14 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
     for operation in 1.. {
         let mut fixture = make(seed * 10_000 + operation);
         let context = format!("seed {seed}, operation {operation} fails");
-        let mut store = fixture.open(&bootstrap()).expect("opens");
+        let mut store = fixture.open(&bootstrap()).expect("open store");
         if !fixture.fail_at(operation) {
             return;
         }
         let failed = script.groups.iter().find(|group| store.write(&group.writes).is_err());
         let Some(failed) = failed else { return };
-        assert!(
-            store.write(&[hard_state(900)]).is_err(),
-            "{context}: a write after it was accepted"
-        );
-        assert!(store.idle().is_err(), "{context}: it accepts `idle` after an error");
+        assert!(store.write(&[hard_state(900)]).is_err(), "{context}: a later write was accepted");
+        assert!(store.idle().is_err(), "{context}: `idle` succeeded after an error");
         drop(store);
         fixture.restart();
         let store = fixture.open(&bootstrap());
@@ -355,12 +354,12 @@ fn check_further_writes(
     let last = model.last();
     let append = LogWrite::Append(vec![command(last.term.0 + 1, last.index.0 + 1, 30)]);
     let group = [hard_state(last.term.0 + 1), append];
-    store.write(&group).unwrap_or_else(|error| panic!("{context}: then {error}"));
-    group.iter().for_each(|write| model.perform(write));
+    store.write(&group).unwrap_or_else(|error| panic!("{context}: a later write failed: {error}"));
+    group.iter().for_each(|write| model.apply(write));
     drop(store);
     fixture.restart();
     let store = fixture.open(&bootstrap());
-    let store = store.unwrap_or_else(|error| panic!("{context}: then at a start {error}"));
+    let store = store.unwrap_or_else(|error| panic!("{context}: reopening failed: {error}"));
     assert_eq!(model.difference(&*store), None, "{context}: after one more group");
 }
 
@@ -393,13 +392,13 @@ impl Model {
             meta.position = entry.position();
             if entry.kind == EntryKind::MEMBERSHIP {
                 meta.membership = Membership::decode(entry.format, &entry.payload)
-                    .expect("the model makes memberships that can be decoded");
+                    .expect("decode a generated membership");
             }
         }
         meta
     }
 
-    fn perform(&mut self, write: &LogWrite) {
+    fn apply(&mut self, write: &LogWrite) {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => {
@@ -433,22 +432,22 @@ impl Model {
                 let term = self.hard_state.term.max(last.term);
                 let index = Index(last.index.0 + 1 + random.below(5));
                 let position = Position { term, index };
-                LogWrite::Reset(SnapshotMeta { position, membership: draw_membership(random) })
+                LogWrite::Reset(SnapshotMeta { position, membership: random_membership(random) })
             }
             6..8 => {
                 let from = first + random.below(last.index.0 + 2 - first);
-                LogWrite::Append(self.draw_entries(from, random))
+                LogWrite::Append(self.random_entries(from, random))
             }
-            _ => LogWrite::Append(self.draw_entries(last.index.0 + 1, random)),
+            _ => LogWrite::Append(self.random_entries(last.index.0 + 1, random)),
         }
     }
 
-    fn draw_entries(&self, from: u64, random: &mut Random) -> Vec<Entry> {
+    fn random_entries(&self, from: u64, random: &mut Random) -> Vec<Entry> {
         let mut term = self.hard_state.term.max(self.meta_at(from - 1).position.term);
         (from..=from + random.below(6))
             .map(|index| {
                 term = Term(term.0 + u64::from(random.one_in(12)));
-                draw_entry(Position { term, index: Index(index) }, random)
+                random_entry(Position { term, index: Index(index) }, random)
             })
             .collect()
     }
@@ -478,7 +477,7 @@ impl Model {
         // Each entry may have been a separate write.
         let max_bytes = bytes + self.entries.len() as u64 * LogSizes::WRITE_OVERHEAD;
         if !whole_log_fits(max_bytes) || (bytes > 0 && whole_log_fits(bytes - 1)) {
-            return Some(format!("a log of another size than {bytes} to {max_bytes} bytes"));
+            return Some(format!("a log size outside {bytes} to {max_bytes} bytes"));
         }
         for index in self.base.position.index.0..=self.last().index.0 {
             let (found, wanted) = (log.meta_at(Index(index)), self.meta_at(index));
@@ -518,20 +517,20 @@ impl Model {
 }
 
 /// Generates a random group of writes and applies it to the model.
-fn draw_group(model: &mut Model, random: &mut Random) -> Vec<LogWrite> {
+fn random_group(model: &mut Model, random: &mut Random) -> Vec<LogWrite> {
     (0..=random.below(3))
         .map(|_| {
             let write = model.draw(random);
-            model.perform(&write);
+            model.apply(&write);
             write
         })
         .collect()
 }
 
-fn draw_entry(position: Position, random: &mut Random) -> Entry {
+fn random_entry(position: Position, random: &mut Random) -> Entry {
     let Position { term, index } = position;
     if random.one_in(15) {
-        let membership = draw_membership(random);
+        let membership = random_membership(random);
         let (kind, format) = (EntryKind::MEMBERSHIP, Membership::FORMAT);
         return Entry { term, index, kind, format, payload: membership.encode(), request: None };
     }
@@ -554,7 +553,7 @@ fn draw_entry(position: Position, random: &mut Random) -> Entry {
     Entry { term, index, kind, format, payload, request }
 }
 
-fn draw_membership(random: &mut Random) -> Membership {
+fn random_membership(random: &mut Random) -> Membership {
     let first = 1 + random.below(5);
     Membership::of_voters((first..=first + random.below(5)).map(NodeId))
 }

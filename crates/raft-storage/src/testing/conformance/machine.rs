@@ -46,7 +46,7 @@ const ENTRIES: u64 = 120;
 ///
 /// # Panics
 ///
-/// If a check fails. The message has the seed.
+/// If a check fails. The message includes the seed.
 pub fn state_machine<F: MachineFixture>(make: &mut dyn FnMut(u64) -> F) {
     let mut fixture = make(0);
     let log = entries(&fixture);
@@ -61,14 +61,14 @@ pub fn state_machine<F: MachineFixture>(make: &mut dyn FnMut(u64) -> F) {
 
 /// The digests before the first entry and after each entry, applied one at a time.
 fn digests<F: MachineFixture>(fixture: &mut F, log: &[Entry]) -> Vec<Vec<u8>> {
-    let mut machine = fixture.open(&bootstrap()).expect("opens");
+    let mut machine = fixture.open(&bootstrap()).expect("open store");
     assert_eq!(machine.applied(), bootstrap(), "a new machine");
     assert!(!machine.install_unfinished(), "nothing was installed in a new machine");
     let mut applied = bootstrap();
     let mut digests = vec![fixture.digest(&machine)];
     for entry in log {
         let mut replies = Vec::new();
-        machine.apply(std::slice::from_ref(entry), &|_| true, &mut replies).expect("applies");
+        machine.apply(std::slice::from_ref(entry), &|_| true, &mut replies).expect("apply entries");
         assert_eq!(replies.len(), 1, "one reply for {entry}");
         assert_eq!(replies[0].is_some(), entry.kind == EntryKind::COMMAND, "the reply to {entry}");
         advance(&mut applied, entry);
@@ -85,7 +85,7 @@ fn the_state_does_not_depend_on_the_batches<F: MachineFixture>(
     digests: &[Vec<u8>],
 ) {
     let mut random = Random::new(seed);
-    let mut machine = fixture.open(&bootstrap()).expect("opens");
+    let mut machine = fixture.open(&bootstrap()).expect("open store");
     while applied_count(&machine) < log.len() {
         apply_next(&mut machine, log, &mut random);
         assert_eq!(
@@ -109,7 +109,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
     let mut most = 0;
     for run in 0..6 {
         let context = format!("seed {seed}, run {run}");
-        let mut machine = fixture.open(&bootstrap()).expect("opens");
+        let mut machine = fixture.open(&bootstrap()).expect("open store");
         let found = applied_count(&machine);
         assert!(found as u64 >= least.0, "{context}: {found} found, {least} was durable");
         assert!(found <= most, "{context}: {found} found, {most} were applied");
@@ -117,12 +117,12 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
         for _ in 0..4 {
             apply_next(&mut machine, log, &mut random);
             if random.one_in(3) {
-                machine.flush().expect("flushes");
-                let durable = machine.durable().expect("reads");
+                machine.flush().expect("flush state");
+                let durable = machine.durable().expect("read durable index");
                 assert_eq!(durable, machine.applied().position.index, "{context}: flushed");
             }
         }
-        least = machine.durable().expect("reads");
+        least = machine.durable().expect("read durable index");
         most = applied_count(&machine);
         assert!(least.0 as usize <= most, "{context}: more is durable than applied");
         drop(machine);
@@ -139,35 +139,37 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
 ) {
     let context = format!("seed {seed}, a snapshot");
     let mut random = Random::new(seed);
-    let mut machine = here.open(&bootstrap()).expect("opens");
+    let mut machine = here.open(&bootstrap()).expect("open store");
     (0..4).for_each(|_| apply_next(&mut machine, log, &mut random));
     let prepared = machine.applied();
-    let job = machine.prepare_snapshot().expect("prepares");
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
     (0..2).for_each(|_| apply_next(&mut machine, log, &mut random));
     let snapshots = here.snapshots();
-    let mut sink = snapshots.create().expect("creates");
-    let covered = job.run(&mut *sink).expect("runs");
+    let mut sink = snapshots.create().expect("create snapshot");
+    let covered = job.run(&mut *sink).expect("run snapshot job");
     assert_eq!(covered, prepared, "{context} covers what was applied when it was prepared");
-    sink.finish(covered.clone()).expect("finishes");
+    sink.finish(covered.clone()).expect("finish snapshot");
     // `SnapshotJob::run` also makes the machine's own state durable.
-    let durable = machine.durable().expect("reads");
-    assert!(durable >= covered.position.index, "{context}: the own state is durable too");
+    let durable = machine.durable().expect("read durable index");
+    assert!(durable >= covered.position.index, "{context}: the machine's own state is durable too");
 
-    let mut other = there.open(&bootstrap()).expect("opens");
-    other.install(&mut *snapshots.open_newest().expect("is there")).expect("installs");
+    let mut other = there.open(&bootstrap()).expect("open store");
+    other
+        .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
+        .expect("install snapshot");
     drop(other);
     there.restart();
-    let mut other = there.open(&bootstrap()).expect("opens");
+    let mut other = there.open(&bootstrap()).expect("open store");
     assert!(
         other.install_unfinished(),
         "{context}: after a restart, the installation is still marked as unfinished"
     );
     assert_eq!(other.applied(), covered, "{context}, installed");
     assert_eq!(there.digest(&other), digests[applied_count(&other)], "{context}, installed");
-    other.finish_install().expect("finishes");
+    other.finish_install().expect("finish install");
     drop(other);
     there.restart();
-    let mut other = there.open(&bootstrap()).expect("opens");
+    let mut other = there.open(&bootstrap()).expect("open store");
     assert!(
         !other.install_unfinished(),
         "{context}: the installation is no longer marked as unfinished"
@@ -186,7 +188,7 @@ fn apply_next<M: StateMachine>(machine: &mut M, log: &[Entry], random: &mut Rand
     // Whether a client waits for the reply must not affect the state.
     let is_awaited = random.below(2) == 0;
     if !batch.is_empty() {
-        machine.apply(batch, &|_| is_awaited, &mut replies).expect("applies");
+        machine.apply(batch, &|_| is_awaited, &mut replies).expect("apply entries");
     }
     assert_eq!(replies.len(), batch.len(), "one reply for each entry");
 }

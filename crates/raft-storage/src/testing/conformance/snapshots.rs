@@ -37,7 +37,7 @@ type Contents = Vec<(String, Vec<u8>)>;
 ///
 /// # Panics
 ///
-/// If a check fails. The message has the seed.
+/// If a check fails. The message includes the seed.
 pub fn snapshot_store(make: &mut dyn FnMut(u64) -> Box<dyn SnapshotFixture>) {
     a_finished_snapshot_is_the_newest(&mut *make(1));
     an_open_snapshot_can_be_read_after_newer_ones_are_made(&mut *make(2));
@@ -50,34 +50,35 @@ pub fn snapshot_store(make: &mut dyn FnMut(u64) -> Box<dyn SnapshotFixture>) {
 }
 
 fn a_finished_snapshot_is_the_newest(fixture: &mut dyn SnapshotFixture) {
-    let store = fixture.open().expect("opens");
+    let store = fixture.open().expect("open store");
     assert_eq!(store.newest(), None);
     assert!(matches!(store.open_newest(), Err(StorageError::Missing { .. })));
     for index in [5, 9, 30] {
-        make_own(&*store, index).expect("is made");
+        create_local(&*store, index).expect("create local snapshot");
         check_newest(&*store, index, "finished");
     }
-    let mut unfinished = store.create().expect("creates");
-    unfinished.begin_file("x").expect("begins");
-    unfinished.write(b"y").expect("writes");
+    let mut unfinished = store.create().expect("create snapshot");
+    unfinished.begin_file("x").expect("begin file");
+    unfinished.write(b"y").expect("write file");
     drop(unfinished);
-    make_own(&*store, 20).expect("is made");
+    create_local(&*store, 20).expect("create local snapshot");
     check_newest(&*store, 30, "after a snapshot of an older state was finished later");
     drop(store);
     fixture.restart();
-    check_newest(&*fixture.open().expect("opens"), 30, "after a restart");
+    check_newest(&*fixture.open().expect("open store"), 30, "after a restart");
 }
 
 fn an_open_snapshot_can_be_read_after_newer_ones_are_made(fixture: &mut dyn SnapshotFixture) {
-    let store = fixture.open().expect("opens");
-    make_own(&*store, 1).expect("is made");
-    let mut source = store.open_newest().expect("is there");
-    let first = source.next_chunk(1).expect("reads").expect("has a chunk");
+    let store = fixture.open().expect("open store");
+    create_local(&*store, 1).expect("create local snapshot");
+    let mut source = store.open_newest().expect("open newest snapshot");
+    let first =
+        source.next_chunk(1).expect("read chunk").expect("a snapshot has at least one chunk");
     for index in 2..=5 {
-        make_own(&*store, index).expect("is made");
+        create_local(&*store, index).expect("create local snapshot");
     }
     let mut read = first.bytes.to_vec();
-    while let Some(chunk) = source.next_chunk(7).expect("still reads") {
+    while let Some(chunk) = source.next_chunk(7).expect("read replaced snapshot") {
         read.extend_from_slice(&chunk.bytes);
     }
     let wanted: Vec<u8> = contents(1).into_iter().flat_map(|(_, bytes)| bytes).collect();
@@ -85,33 +86,34 @@ fn an_open_snapshot_can_be_read_after_newer_ones_are_made(fixture: &mut dyn Snap
 }
 
 fn a_received_snapshot_is_the_newest_only_after_its_promotion(fixture: &mut dyn SnapshotFixture) {
-    let store = fixture.open().expect("opens");
-    make_own(&*store, 1).expect("is made");
-    send(&*store, transfer(1), 8).expect("is received");
+    let store = fixture.open().expect("open store");
+    create_local(&*store, 1).expect("create local snapshot");
+    send(&*store, transfer(1), 8).expect("receive snapshot");
     check_newest(&*store, 1, "a received snapshot is not yet the newest");
-    let mut source = store.open_received(SENDER, transfer(1)).expect("is there");
+    let mut source = store.open_received(SENDER, transfer(1)).expect("open received snapshot");
     check_source(&mut *source, 8, 100, "received");
     drop(source);
-    send(&*store, transfer(2), 9).expect("is received");
+    send(&*store, transfer(2), 9).expect("receive snapshot");
     let first = store.open_received(SENDER, transfer(1));
-    assert!(first.is_err(), "the next transfer of a sender drops the one before");
-    store.discard(SENDER, transfer(2)).expect("discards");
-    store.discard(SENDER, transfer(2)).expect("what is not there is discarded too");
-    assert!(store.promote(SENDER, transfer(2)).is_err(), "it is gone");
-    send(&*store, transfer(3), 10).expect("is received");
-    store.promote(SENDER, transfer(3)).expect("is promoted");
+    assert!(first.is_err(), "a sender's next transfer replaces the previous one");
+    store.discard(SENDER, transfer(2)).expect("discard snapshot");
+    store.discard(SENDER, transfer(2)).expect("discard is idempotent");
+    assert!(store.promote(SENDER, transfer(2)).is_err(), "a discarded snapshot was promoted");
+    send(&*store, transfer(3), 10).expect("receive snapshot");
+    store.promote(SENDER, transfer(3)).expect("promote snapshot");
     check_newest(&*store, 10, "promoted");
     drop(store);
     fixture.restart();
-    check_newest(&*fixture.open().expect("opens"), 10, "promoted, after a restart");
+    check_newest(&*fixture.open().expect("open store"), 10, "promoted, after a restart");
 }
 
 fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture) {
-    let store = fixture.open().expect("opens");
-    make_own(&*store, 3).expect("is made");
-    let whole = chunks(&mut *store.open_newest().expect("is there"), 50);
+    let store = fixture.open().expect("open store");
+    create_local(&*store, 3).expect("create local snapshot");
+    let whole = chunks(&mut *store.open_newest().expect("open newest snapshot"), 50);
     let rejected = |stream: &[Chunk], what: &str| {
-        let mut sink = store.receive(SENDER, transfer(1), meta(3)).expect("begins");
+        let mut sink =
+            store.receive(SENDER, transfer(1), meta(3)).expect("start receiving snapshot");
         let taken = stream.iter().try_for_each(|chunk| sink.write(chunk));
         assert!(taken.and_then(|()| sink.finish()).is_err(), "{what} was accepted");
         assert!(store.open_received(SENDER, transfer(1)).is_err(), "{what} can be opened");
@@ -131,23 +133,24 @@ fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture
         rejected(&stream, "a stream with a chunk twice");
         stream[at].bytes = [&missing.bytes[..], b"x"].concat().into();
         stream.remove(at + 1);
-        rejected(&stream, "a chunk with other bytes");
+        rejected(&stream, "a chunk with corrupt bytes");
         stream[at] = Chunk { checksum: missing.checksum ^ 1, ..missing };
-        rejected(&stream, "a chunk with another checksum");
+        rejected(&stream, "a chunk with a wrong checksum");
     }
 }
 
 fn invalid_file_names_are_rejected(fixture: &mut dyn SnapshotFixture) {
-    let store = fixture.open().expect("opens");
+    let store = fixture.open().expect("open store");
     for name in ["", ".", "..", "a/b", "/a", "a\0"] {
-        let mut sink = store.create().expect("creates");
+        let mut sink = store.create().expect("create snapshot");
         assert!(sink.begin_file(name).is_err(), "{name:?} was accepted");
-        let mut sink = store.receive(SENDER, transfer(1), meta(1)).expect("begins");
+        let mut sink =
+            store.receive(SENDER, transfer(1), meta(1)).expect("start receiving snapshot");
         let chunk = Chunk::new(name, 0, Bytes::new(), true, true);
         assert!(sink.write(&chunk).is_err(), "{name:?} was received");
     }
-    let mut sink = store.create().expect("creates");
-    sink.begin_file("a").expect("begins");
+    let mut sink = store.create().expect("create snapshot");
+    sink.begin_file("a").expect("begin file");
     assert!(sink.begin_file("a").is_err(), "a name was accepted twice");
 }
 
@@ -175,7 +178,8 @@ fn a_crash_at_any_operation_leaves_a_complete_snapshot(
         if newest > 0 {
             check_newest(&*store, newest, &context);
         }
-        make_own(&*store, 50).unwrap_or_else(|error| panic!("{context}: then {error}"));
+        create_local(&*store, 50)
+            .unwrap_or_else(|error| panic!("{context}: a later write failed: {error}"));
         check_newest(&*store, 50, &context);
         if ended_before_crash {
             return;
@@ -189,7 +193,7 @@ fn run(fixture: &mut dyn SnapshotFixture, done: &mut u64) -> Result<(), StorageE
     let store = fixture.open()?;
     for index in 1..=5 {
         if index % 2 == 1 {
-            make_own(&*store, index)?;
+            create_local(&*store, index)?;
         } else {
             send(&*store, transfer(index), index)?;
             store.promote(SENDER, transfer(index))?;
@@ -218,12 +222,12 @@ fn contents(index: u64) -> Contents {
     ]
 }
 
-fn make_own(store: &dyn SnapshotStore, index: u64) -> Result<(), StorageError> {
+fn create_local(store: &dyn SnapshotStore, index: u64) -> Result<(), StorageError> {
     let mut sink = store.create()?;
     for (name, bytes) in contents(index) {
         sink.begin_file(&name)?;
-        for piece in bytes.chunks(90) {
-            sink.write(piece)?;
+        for chunk in bytes.chunks(90) {
+            sink.write(chunk)?;
         }
     }
     sink.finish(meta(index))
@@ -248,7 +252,12 @@ fn send(store: &dyn SnapshotStore, id: TransferId, index: u64) -> Result<(), Sto
 fn check_newest(store: &dyn SnapshotStore, index: u64, context: &str) {
     assert_eq!(store.newest(), Some(meta(index)), "{context}");
     for max_bytes in [1, 33, 1_000] {
-        check_source(&mut *store.open_newest().expect("is there"), index, max_bytes, context);
+        check_source(
+            &mut *store.open_newest().expect("open newest snapshot"),
+            index,
+            max_bytes,
+            context,
+        );
     }
 }
 
@@ -271,10 +280,10 @@ fn check_source(source: &mut dyn SnapshotSource, index: u64, max_bytes: usize, c
     wanted.sort();
     assert_eq!(read, wanted, "{context}");
     let ends = chunks.iter().map(|chunk| chunk.ends_snapshot);
-    let last_alone = (1..=chunks.len()).map(|at| at == chunks.len());
-    assert!(ends.eq(last_alone), "{context}: the last chunk alone ends the stream");
+    let only_last = (1..=chunks.len()).map(|at| at == chunks.len());
+    assert!(ends.eq(only_last), "{context}: only the last chunk ends the stream");
 }
 
 fn chunks(source: &mut dyn SnapshotSource, max_bytes: usize) -> Vec<Chunk> {
-    std::iter::from_fn(|| source.next_chunk(max_bytes).expect("reads")).collect()
+    std::iter::from_fn(|| source.next_chunk(max_bytes).expect("read chunk")).collect()
 }

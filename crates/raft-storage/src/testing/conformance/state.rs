@@ -20,7 +20,7 @@ pub trait StateFixture {
     /// # Errors
     ///
     /// Any error from opening the store.
-    fn open(&mut self, spaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError>;
+    fn open(&mut self, keyspaces: &[&str]) -> Result<Box<dyn StateStore>, StorageError>;
 
     /// Simulates a crash and a restart of the machine. The store has already been dropped.
     fn restart(&mut self);
@@ -29,7 +29,7 @@ pub trait StateFixture {
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore>;
 }
 
-const SPACES: [&str; 3] = ["one", "two", "three"];
+const KEYSPACES: [&str; 3] = ["one", "two", "three"];
 
 /// The key, in the first keyspace, whose value is the number of commits so far.
 const COUNTER: &[u8] = b"counter";
@@ -41,7 +41,7 @@ type Maps = Vec<BTreeMap<Vec<u8>, Vec<u8>>>;
 ///
 /// # Panics
 ///
-/// If a check fails. The message has the seed.
+/// If a check fails. The message includes the seed.
 pub fn state_store(make: &mut dyn FnMut(u64) -> Box<dyn StateFixture>) {
     for seed in 0..30 {
         random_runs_match_the_model(seed, &mut *make(seed));
@@ -54,7 +54,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
     let mut random = Random::new(seed);
     let mut states = vec![empty()];
     for run in 0..4 {
-        let store = fixture.open(&SPACES).expect("opens");
+        let store = fixture.open(&KEYSPACES).expect("open store");
         let view = store.view();
         let found = counter(&*view) as usize;
         assert!(found < states.len(), "seed {seed}: a state that was never committed");
@@ -65,20 +65,24 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
             let before = (store.view(), states.len() - 1);
             commit(&*store, &mut states, &mut random);
             if random.one_in(5) {
-                store.flush().expect("flushes");
+                store.flush().expect("flush state");
                 flushed = states.len() - 1;
-                let durable = store.durable_get(Keyspace(0), COUNTER).expect("reads");
-                assert_eq!(number(durable), flushed as u64, "seed {seed}: flushed is durable");
+                let durable = store.durable_get(Keyspace(0), COUNTER).expect("read state");
+                assert_eq!(
+                    number(durable),
+                    flushed as u64,
+                    "seed {seed}: flushed commits are durable"
+                );
             }
             let context = format!("seed {seed}, run {run}");
             check(&*store.view(), &states[states.len() - 1], &mut random, &context);
             check(&*before.0, &states[before.1], &mut random, &format!("{context}, an older view"));
         }
-        let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("reads"));
+        let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("read state"));
         assert!(durable as usize >= flushed, "seed {seed}: less is durable than was flushed");
         drop((store, view));
         fixture.restart();
-        let store = fixture.open(&SPACES).expect("opens");
+        let store = fixture.open(&KEYSPACES).expect("open store");
         let found = counter(&*store.view());
         assert!(found >= durable, "seed {seed}: {found} found, {durable} was durable");
     }
@@ -88,27 +92,30 @@ fn space_is_reclaimed_during_a_checkpoint(seed: u64, fixture: &mut dyn StateFixt
     let context = format!("seed {seed}, reclaimed space");
     let mut random = Random::new(seed);
     let mut states = vec![empty()];
-    let store = fixture.open(&SPACES).expect("opens");
+    let store = fixture.open(&KEYSPACES).expect("open store");
     let snapshots = fixture.snapshots();
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
-    let before = (store.checkpoint().expect("prepares"), states.len() - 1);
+    let before = (store.checkpoint().expect("prepare checkpoint"), states.len() - 1);
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
     let mut between = None;
     // `reclaim` calls this before each step, to ask whether the disk has room.
     let mut has_room = |_| {
         commit(&*store, &mut states, &mut random);
         if between.is_none() {
-            between = Some((store.checkpoint().expect("prepares"), states.len() - 1));
+            between = Some((store.checkpoint().expect("prepare checkpoint"), states.len() - 1));
         }
         commit(&*store, &mut states, &mut random);
         true
     };
-    assert!(store.reclaim(&mut has_room).expect("reclaims"), "{context}: to the end");
+    assert!(
+        store.reclaim(&mut has_room).expect("reclaim disk space"),
+        "{context}: reclaim runs to completion"
+    );
     let last = states.len() - 1;
     check(&*store.view(), &states[last], &mut random, &context);
     for (checkpoint, commits) in [Some(before), between].into_iter().flatten() {
-        let mut sink = snapshots.create().expect("creates");
-        let view = checkpoint.write(&mut *sink).expect("writes");
+        let mut sink = snapshots.create().expect("create snapshot");
+        let view = checkpoint.write(&mut *sink).expect("write checkpoint");
         check(
             &*view,
             &states[commits],
@@ -126,44 +133,46 @@ fn another_store_can_install_a_checkpoint(
     let context = format!("seed {seed}, a checkpoint");
     let mut random = Random::new(seed);
     let mut states = vec![empty()];
-    let store = fixture.open(&SPACES).expect("opens");
+    let store = fixture.open(&KEYSPACES).expect("open store");
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
-    let checkpoint = store.checkpoint().expect("prepares");
+    let checkpoint = store.checkpoint().expect("prepare checkpoint");
     let pinned = states[states.len() - 1].clone();
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
     let snapshots = fixture.snapshots();
-    let mut sink = snapshots.create().expect("creates");
-    let view = checkpoint.write(&mut *sink).expect("writes");
+    let mut sink = snapshots.create().expect("create snapshot");
+    let view = checkpoint.write(&mut *sink).expect("write checkpoint");
     check(&*view, &pinned, &mut random, &context);
-    sink.finish(SnapshotMeta { ..bootstrap() }).expect("finishes");
-    let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("reads"));
-    assert!(durable >= 20, "{context}: a checkpoint makes the own state durable too");
+    sink.finish(SnapshotMeta { ..bootstrap() }).expect("finish snapshot");
+    let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("read state"));
+    assert!(durable >= 20, "{context}: writing it also makes the store's state durable");
 
-    let there = other.open(&SPACES).expect("opens");
+    let there = other.open(&KEYSPACES).expect("open store");
     let mut replaced = vec![empty()];
     commit(&*there, &mut replaced, &mut random);
     let before = there.view();
-    there.install(&mut *snapshots.open_newest().expect("is there")).expect("installs");
-    assert!(there.install_unfinished(), "{context}: it is marked as being installed");
+    there
+        .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
+        .expect("install snapshot");
+    assert!(there.install_unfinished(), "{context}: the state is marked as installing");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, installed"));
     check(&*before, &replaced[1], &mut random, &format!("{context}, a view from before"));
     drop((there, before));
     other.restart();
 
-    let there = other.open(&SPACES).expect("opens");
+    let there = other.open(&KEYSPACES).expect("open store");
     assert!(there.install_unfinished(), "{context}: a crash does not remove the mark");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, installed, after a crash"));
-    there.finish_install().expect("finishes");
+    there.finish_install().expect("finish install");
     assert!(!there.install_unfinished(), "{context}: the mark is removed");
     drop(there);
     other.restart();
-    let there = other.open(&SPACES).expect("opens");
+    let there = other.open(&KEYSPACES).expect("open store");
     assert!(!there.install_unfinished(), "{context}: the removal of the mark is durable");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, at the end"));
 }
 
 fn empty() -> Maps {
-    vec![BTreeMap::new(); SPACES.len()]
+    vec![BTreeMap::new(); KEYSPACES.len()]
 }
 
 /// Commits a random batch, which also increments the counter.
@@ -173,48 +182,52 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
     let mut batch =
         vec![Mutation::Put(Keyspace(0), Bytes::from(COUNTER), Bytes::copy_from_slice(&count))];
     for _ in 0..random.below(8) {
-        let space = Keyspace(random.below(SPACES.len() as u64) as u8);
-        let key = Bytes::from(draw_key(random));
+        let keyspace = Keyspace(random.below(KEYSPACES.len() as u64) as u8);
+        let key = Bytes::from(random_key(random));
         batch.push(if random.one_in(4) {
-            Mutation::Delete(space, key)
+            Mutation::Delete(keyspace, key)
         } else {
-            Mutation::Put(space, key, Bytes::from(vec![7; random.below(30) as usize]))
+            Mutation::Put(keyspace, key, Bytes::from(vec![7; random.below(30) as usize]))
         });
     }
     for mutation in &batch {
         match mutation {
-            Mutation::Put(space, key, value) => {
-                state[usize::from(space.0)].insert(key.to_vec(), value.to_vec());
+            Mutation::Put(keyspace, key, value) => {
+                state[usize::from(keyspace.0)].insert(key.to_vec(), value.to_vec());
             }
-            Mutation::Delete(space, key) => {
-                state[usize::from(space.0)].remove(&key[..]);
+            Mutation::Delete(keyspace, key) => {
+                state[usize::from(keyspace.0)].remove(&key[..]);
             }
         }
     }
-    store.commit(batch).expect("commits");
+    store.commit(batch).expect("commit batch");
     states.push(state);
 }
 
 /// Picks a random key from a small set, so that keys repeat. Never returns the counter's key.
-fn draw_key(random: &mut Random) -> Vec<u8> {
+fn random_key(random: &mut Random) -> Vec<u8> {
     const BYTES: [u8; 4] = [0, b'a', 0x80, 0xff];
     (0..=random.below(3)).map(|_| BYTES[random.below(4) as usize]).collect()
 }
 
 fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str) {
-    for (space, map) in (0..).map(Keyspace).zip(state) {
-        let key = draw_key(random);
-        let found = view.get(space, &key).expect("reads").map(|value| value.to_vec());
+    for (keyspace, map) in (0..).map(Keyspace).zip(state) {
+        let key = random_key(random);
+        let found = view.get(keyspace, &key).expect("read state").map(|value| value.to_vec());
         assert_eq!(found, map.get(&key).cloned(), "{context}: {key:?}");
         let all: Vec<_> = map.iter().collect();
-        assert_eq!(scan(view, space, b"", None, Order::Ascending), owned(&all), "{context}: all");
-        let (start, end) = (draw_key(random), draw_key(random));
+        assert_eq!(
+            scan(view, keyspace, b"", None, Order::Ascending),
+            owned(&all),
+            "{context}: all"
+        );
+        let (start, end) = (random_key(random), random_key(random));
         let mut part: Vec<_> =
             all.into_iter().filter(|(key, _)| **key >= start && **key < end).collect();
-        let found = scan(view, space, &start, Some(&end), Order::Ascending);
+        let found = scan(view, keyspace, &start, Some(&end), Order::Ascending);
         assert_eq!(found, owned(&part), "{context}: from {start:?} to {end:?}");
         part.reverse();
-        let found = scan(view, space, &start, Some(&end), Order::Descending);
+        let found = scan(view, keyspace, &start, Some(&end), Order::Descending);
         assert_eq!(found, owned(&part), "{context}: from {end:?} down to {start:?}");
     }
 }
@@ -227,22 +240,24 @@ fn owned(pairs: &[(&Vec<u8>, &Vec<u8>)]) -> Pairs {
 
 fn scan(
     view: &dyn StateView,
-    space: Keyspace,
+    keyspace: Keyspace,
     start: &[u8],
     end: Option<&[u8]>,
     order: Order,
 ) -> Pairs {
     let read = |pair: Result<(Bytes, Bytes), StorageError>| {
-        let (key, value) = pair.expect("reads");
+        let (key, value) = pair.expect("read state");
         (key.to_vec(), value.to_vec())
     };
-    view.scan(space, start, end, order).map(read).collect()
+    view.scan(keyspace, start, end, order).map(read).collect()
 }
 
 fn counter(view: &dyn StateView) -> u64 {
-    number(view.get(Keyspace(0), COUNTER).expect("reads"))
+    number(view.get(Keyspace(0), COUNTER).expect("read state"))
 }
 
 fn number(value: Option<Bytes>) -> u64 {
-    value.map_or(0, |value| u64::from_be_bytes(value[..].try_into().expect("eight bytes")))
+    value.map_or(0, |value| {
+        u64::from_be_bytes(value[..].try_into().expect("the counter is 8 bytes"))
+    })
 }
