@@ -1,4 +1,4 @@
-//! A replicated key-value store with etcd's semantics, as a state machine.
+//! A replicated key-value store with etcd's semantics, as a Raft state machine.
 //!
 //! ```text
 //!            Operation                     entries             commit
@@ -8,85 +8,112 @@
 //!      └───── RangeResponse ◀── KvView ◀────── KvReader ◀───────┘
 //! ```
 //!
-//! **Writes** are [`Operation`]s. They are checked ([`check_txn`] and the like), encoded
+//! **Writes** are [`Operation`]s. They are validated ([`check_txn`] and friends), encoded
 //! ([`codec`]), replicated by Raft, and applied by [`KvStateMachine`] on every node. The result
-//! depends on the log alone, so all replicas are equal.
+//! depends only on the log, so all replicas are identical.
 //!
-//! **Reads** do not pass through the log. A [`KvReader`] returns the state after the latest apply
-//! as a [`KvView`], in which data, revision and counts are consistent. It answers [`RangeRequest`]s
-//! and read-only transactions.
+//! **Reads** bypass the log. A [`KvReader`] returns the latest applied state as a [`KvView`], whose
+//! data, revision and counts are consistent. A view serves [`RangeRequest`]s and read-only
+//! transactions.
 //!
-//! **Versions.** Each transaction that writes raises the *revision* by one. Every key can be read
-//! as of any revision that is not compacted. A new store is at revision 1.
+//! **Revisions.** Each transaction that writes increments the *revision*. Any key can be read at
+//! any revision that has not been compacted. A new store is at revision 1.
 //!
-//! **[Watches](watch)** return the changes of keys.
+//! **[Watches](watch)** stream changes to keys.
 //!
-//! **Alarms** are part of the state. While a member is short of space, all replicas reject puts.
+//! **Alarms** are replicated. While a member is low on space, all replicas reject puts.
 //!
-//! **Leases** are part of the state, with their keys. The leader measures their time, and proposes
-//! to delete those that have expired.
+//! **Leases** and their keys are replicated. The leader tracks their deadlines and proposes the
+//! deletion of expired leases.
 //!
-//! **[Users and roles](auth)** are part of the state. Each command is checked against them.
+//! **[Users and roles](auth)** are replicated. Every command is authorized against them.
 //!
-//! A [`PrefixCounter`] shows operators which prefixes of keys take the most space or get the most
+//! A [`PrefixCounter`] shows operators which key prefixes use the most space or get the most
 //! writes.
 //!
-//! **[Background jobs](background)** propose requests without a client, such as compactions.
+//! Requests and responses have etcd's fields and semantics, including the corner cases. Comments
+//! point out where the source is etcd's behaviour rather than its documentation.
 //!
-//! **[Backups](backup)** have the format of etcd's snapshots.
+//! # Layers
 //!
-//! Requests and responses have etcd's fields with etcd's meaning, corner cases included. A comment
-//! says where the source is etcd's behaviour rather than its documentation.
+//! Each directory is a layer, and imports only from the layers below it.
+//!
+//! ```text
+//!   backup/       export and import in etcd's snapshot format
+//!   background/   jobs that propose commands: auto-compaction, the space alarm, lease expiry
+//!   machine/      KvStateMachine and KvReader: apply entries, commit, publish
+//!   watch/        the watch hub and watch streams
+//!   read/         KvView: ranges, hashes, usage by prefix
+//!   exec/         command execution: transactions, leases, compaction, cost estimates
+//!   state/        leases, users and roles, alarms, metadata
+//!   codec/        protobuf encoding; the only user of generated types
+//!   mvcc/         versioned keys on an ordered store
+//!   types/        requests, responses, errors, limits, validation
+//! ```
+//!
+//! The `testing` feature adds a reference model of the store and a random request generator.
 
-mod alarm;
-pub mod auth;
 pub mod background;
 pub mod backup;
-mod check;
 pub mod codec;
-mod counts;
-mod error;
-mod lease;
-pub mod limits;
+mod exec;
 mod machine;
-mod measure;
-mod meta;
-pub mod model;
 mod mvcc;
 #[cfg(feature = "planted-bugs")]
 mod planted;
-mod prefixes;
-#[cfg(test)]
-#[path = "../tests/it/support/random.rs"]
-mod random;
-mod request;
-mod response;
-mod txn;
-mod view;
+mod read;
+mod state;
+#[cfg(feature = "testing")]
+pub mod testing;
+mod types;
 pub mod watch;
 
-pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, Alarms, cost_bytes};
-pub use check::{
-    MAX_TXN_DEPTH, check_delete_range, check_grant, check_put, check_range, check_txn,
-};
-pub use error::{KvError, ReadError};
-pub use lease::Lease;
+pub use exec::measure::WriteCost;
 pub use machine::KvStateMachine;
-pub use measure::WriteCost;
+pub use machine::reader::KvReader;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
-pub use request::{
+pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
+pub use read::view::KvView;
+pub use state::alarms::{Alarms, cost_bytes};
+pub use types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+pub use types::check::{
+    MAX_TXN_DEPTH, check_delete_range, check_grant, check_put, check_range, check_txn,
+};
+pub use types::error::{KvError, ReadError};
+pub use types::limits;
+pub use types::request::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-pub use response::{
-    CompactResponse, DeleteRangeResponse, GrantLeaseResponse, HashKv, KeyValue, PutResponse,
+pub use types::response::{
+    CompactResponse, DeleteRangeResponse, GrantLeaseResponse, HashKv, KeyValue, Lease, PutResponse,
     RangeResponse, Reply, Response, ResponseOp, StateHash, TxnResponse,
 };
-pub use view::{KvReader, KvView};
 
-// Unit and integration tests share support code, which uses the crate by its name.
-#[cfg(test)]
-extern crate self as kv_statemachine;
+pub mod auth {
+    //! Users, roles and permissions, as in etcd.
+    //!
+    //! ```text
+    //!   Caller ──▶ User ──▶ Role ──▶ Permission: read or write, on a range of keys
+    //!                                     ▲
+    //!   Operation ── needs ──▶ Need ──────┘ KvView::authorize, and again when it is applied
+    //! ```
+    //!
+    //! Each command in the log carries its [`Caller`]. The state machine checks what the command
+    //! [`needs`] against the permissions at that point in the log. While authentication is
+    //! disabled, every request is allowed. Users with the [`ROOT`] role are never restricted.
+    //!
+    //! Each change increments the *auth revision*. A caller carries the auth revision at which its
+    //! password was verified, and is rejected if the password has been set since. A login therefore
+    //! does not outlive its password, and is not valid for a new user with the same name.
+    //!
+    //! Passwords and tokens are verified by the node, not here.
+
+    pub use crate::state::auth::AuthState;
+    pub use crate::types::auth::{
+        AuthChange, AuthError, AuthEvent, AuthStatus, Caller, ROOT, User,
+    };
+    pub use crate::types::permissions::{Access, Need, Permission, Role, needs, needs_of_txn};
+}

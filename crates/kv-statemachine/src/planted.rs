@@ -3,10 +3,11 @@
 
 use raft_core::Entry;
 
-use crate::auth::{Caller, needs_of_txn};
-use crate::lease;
-use crate::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest};
-use crate::txn::Writer;
+use crate::exec::writer::Writer;
+use crate::state::leases;
+use crate::types::auth::Caller;
+use crate::types::permissions::needs_of_txn;
+use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest};
 
 /// A replica that applies a batch of at least this many entries counts as late.
 const LATE_BATCH: usize = 20;
@@ -98,6 +99,11 @@ impl Bug {
 }
 
 impl Caller {
+    /// [`Bug::ChecksOnlyBeforeProposing`]: gives every caller all permissions.
+    pub(crate) fn into_node(self) -> Caller {
+        Caller::Node
+    }
+
     /// [`Bug::AcceptsOldAuthRevision`]: forgets the auth revision at which the user logged in.
     pub(crate) fn without_revision(self) -> Caller {
         match self {
@@ -150,7 +156,7 @@ impl Writer {
         else {
             return operation;
         };
-        let found = lease::find(&self.overlay, lease).ok().flatten();
+        let found = leases::find(&self.overlay, lease).ok().flatten();
         let renewed_at = found.map_or(renewed_at, |lease| lease.renewed_at);
         let event = LeaseTimeEvent::Expired { lease, renewed_at };
         Operation::LeaseTime(LeaseTimeRequest { term, event })

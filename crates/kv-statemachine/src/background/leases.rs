@@ -32,10 +32,11 @@ use std::time::Duration;
 use raft_core::{Index, Term, Time, planted};
 use raft_storage::StorageError;
 
-use crate::alarm::AlarmKind;
-use crate::lease::{self, Lease};
-use crate::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
-use crate::view::KvView;
+use crate::read::view::KvView;
+use crate::state::leases;
+use crate::types::alarm::AlarmKind;
+use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
+use crate::types::response::Lease;
 
 /// The longest pause between two runs. New leases get their deadline at the next run.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -321,7 +322,7 @@ impl Leading {
         if self.seen == view.leases.newest {
             return Ok(());
         }
-        for lease in lease::renewed_after(view.view.as_ref(), self.seen) {
+        for lease in leases::renewed_after(view.view.as_ref(), self.seen) {
             self.deadline_of(&lease?, now);
         }
         self.seen = view.leases.newest;

@@ -10,9 +10,10 @@ use super::{
     APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
+
 use crate::codec::backup as codec;
 use crate::mvcc::rows::{Change, ChangeRow, changes, written_version};
-use crate::view::KvView;
+use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
 

@@ -12,15 +12,18 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
     SCHEDULED_COMPACTION, USERS, VERSION, invalid,
 };
-use crate::auth::AuthState;
+
 use crate::codec::backup as codec;
-use crate::error::Failed;
-use crate::lease;
+use crate::exec::leases::grant;
+use crate::exec::writer::{Writer, write_change};
 use crate::machine::KvStateMachine;
-use crate::meta::{self, Applied};
 use crate::mvcc::overlay::{Overlay, RecentRows};
 use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
-use crate::txn::{Writer, write_change};
+use crate::state::auth::AuthState;
+use crate::state::leases;
+use crate::state::meta::{self, Applied};
+use crate::types::error::Failed;
+use crate::types::request::FORMAT_WITH_AUTH;
 
 /// The versions of etcd that name their layout, and whose layout is known. etcd before 3.6 names
 /// none.
@@ -61,7 +64,7 @@ pub fn import(
     let bootstrap = SnapshotMeta::bootstrap(membership);
     let empty = KvStateMachine::open(Arc::clone(&store), bootstrap.clone())?.reader().view();
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
-    let writer = Writer::new(Overlay::new(store.view(), RecentRows::default()), &empty);
+    let writer = empty.writer(Overlay::new(store.view(), RecentRows::default()));
     let mut import = Import { store: store.as_ref(), writer };
 
     let compact_revision = read_compact_revision(&mut file)?;
@@ -172,7 +175,7 @@ impl Import<'_> {
             let request = codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?;
             // The store tells grants apart by the indexes of their entries.
             let index = self.writer.leases.newest.next();
-            match lease::grant(&mut self.writer, &request, index) {
+            match grant(&mut self.writer, &request, index) {
                 Ok(_) => Ok(self.commit_if_large()?),
                 Err(Failed::Request(_)) => Err(bad_row(LEASES, &id)),
                 Err(Failed::Storage(error)) => Err(error.into()),
@@ -191,8 +194,8 @@ impl Import<'_> {
                 continue;
             }
             let overlay = &mut self.writer.overlay;
-            if lease::find(overlay, version.lease)?.is_some() {
-                lease::move_key(overlay, &key, None, Some(&version))?;
+            if leases::find(overlay, version.lease)?.is_some() {
+                leases::move_key(overlay, &key, None, Some(&version))?;
             } else {
                 overlay.put(LATEST, key, Version { lease: 0, ..version }.encode());
                 missing += 1;
@@ -221,7 +224,7 @@ impl Import<'_> {
         })?;
         if status != auth.status() {
             auth.set_status(overlay, status);
-            meta::raise_format(overlay, meta::FORMAT_WITH_AUTH)?;
+            meta::raise_format(overlay, FORMAT_WITH_AUTH)?;
         }
         Ok(())
     }

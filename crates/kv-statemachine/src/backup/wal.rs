@@ -11,6 +11,7 @@ use std::io::{self, Read, Seek};
 
 use super::bolt::Reader;
 use super::{APPLIED_INDEX, BackupError, META, invalid};
+
 use crate::codec::backup as codec;
 
 /// How many entries the WAL has after those in the database, up to the last one that is not empty.

@@ -9,9 +9,10 @@ use proto::balsa::kv::v1::auth_change::{Change, Password};
 use proto::balsa::kv::v1::{self as wire, command};
 use proto::{authpb, etcdserverpb as etcd};
 
-use crate::auth::{Access, AuthChange, AuthError, AuthStatus, Caller, Permission, Role, User};
-use crate::error::KvError;
-use crate::request::KeyRange;
+use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, User};
+use crate::types::error::KvError;
+use crate::types::permissions::{Access, Permission, Role};
+use crate::types::request::KeyRange;
 
 /// Encodes a permission.
 pub fn permission_message(permission: &Permission) -> authpb::Permission {

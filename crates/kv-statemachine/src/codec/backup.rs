@@ -6,10 +6,12 @@ use prost::Message;
 use proto::{authpb, mvccpb};
 
 use super::auth::{permission_message, read_permission};
-use crate::auth::{Access, AuthStatus, Permission, Role, User};
-use crate::lease::Lease;
+
 use crate::mvcc::rows::{Change, Version};
-use crate::request::GrantLeaseRequest;
+use crate::types::auth::{AuthStatus, User};
+use crate::types::permissions::{Access, Permission, Role};
+use crate::types::request::GrantLeaseRequest;
+use crate::types::response::Lease;
 
 /// No store counts this far. Further counting would overflow.
 const MAX_COUNT: i64 = 1 << 61;
@@ -167,7 +169,7 @@ pub fn read_wal_entry(record: &[u8]) -> Option<(u64, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::KeyRange;
+    use crate::types::request::KeyRange;
 
     #[test]
     fn permissions_of_etcd_become_one_for_each_range_and_permit_no_more() {

@@ -17,10 +17,10 @@ use proto::etcdserverpb as etcd;
 use raft_core::{Entry, Index, NodeId, Term};
 use raft_storage::StorageError;
 
-use crate::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
-use crate::auth::Caller;
-use crate::error::KvError;
-use crate::request::{
+use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::auth::Caller;
+use crate::types::error::KvError;
+use crate::types::request::{
     CompactRequest, Compare, CompareOperand, DeleteRangeRequest, LeaseTimeEvent, LeaseTimeRequest,
     MemberAttributes, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
@@ -254,8 +254,8 @@ mod tests {
     use raft_core::{EntryKind, Index, Term};
 
     use super::*;
-    use crate::random::{self, Rng};
-    use crate::request::{CompareResult, GrantLeaseRequest, KeyRange};
+    use crate::testing::random::{self, Rng};
+    use crate::types::request::{CompareResult, GrantLeaseRequest, KeyRange};
 
     fn entry(format: u8, payload: Bytes) -> Entry {
         let (term, index, kind) = (Term(3), Index(7), EntryKind::COMMAND);
@@ -402,7 +402,7 @@ mod tests {
     /// As [`golden_bytes`], for callers and users.
     #[test]
     fn golden_bytes_of_callers() {
-        let enable = Operation::Auth(crate::auth::AuthChange::SetEnabled(true));
+        let enable = Operation::Auth(crate::types::auth::AuthChange::SetEnabled(true));
         assert_eq!(encode_as(&Caller::Node, &enable), &b"\x62\x02\x08\x01\x70\x01"[..]);
         let user = Caller::User { name: "u".to_owned(), auth_revision: Some(7) };
         let login = Operation::Login { token_hash: "h".into() };

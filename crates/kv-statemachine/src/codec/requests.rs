@@ -14,14 +14,14 @@ use wire::compare::{CompareTarget, TargetUnion};
 use wire::request_op::Request;
 use wire::watch_create_request::FilterType;
 
-use crate::alarm::{Alarm, AlarmKind};
-use crate::check::check_step;
-use crate::error::KvError;
-use crate::request::{
+use crate::types::alarm::{Alarm, AlarmKind};
+use crate::types::check::check_step;
+use crate::types::error::KvError;
+use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange,
     PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::watch::WatchRequest;
+use crate::types::watch::WatchRequest;
 
 /// The alarm that a request names. `None` if the request is for all alarms.
 pub fn alarm_of(request: &wire::AlarmRequest) -> Option<Alarm> {

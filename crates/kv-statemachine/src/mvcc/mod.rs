@@ -24,12 +24,12 @@
 //!
 //! | space | key | value |
 //! |---|---|---|
-//! | `meta` | a name | see [`meta`](crate::meta) |
+//! | `meta` | a name | see [`meta`](crate::state::meta) |
 //! | `latest` | the key as it is | a version: *create, mod, sub, version, lease*, value |
 //! | `changes` | revision u64, sub u32 | kind u8, *previous mod, previous sub* unless it created, key |
 //! | `ended` | revision u64, sub u32 | the version that this change ended |
 //! | `marks` | escaped key, revision u64, sub u32 | nothing |
-//! | `leases` | a kind and a number | see [`lease`](crate::lease) |
+//! | `leases` | a kind and a number | see [`leases`](crate::state::leases) |
 //!
 //! Fixed numbers are big-endian, so that they sort as numbers. Those in italics are LEB128 varints
 //! (a lease as its two's complement). An escaped key has `00 FF` for each `00` and ends with `00
@@ -49,7 +49,7 @@
 //! `changes` also lists what happened since a revision, for counts at older revisions, for
 //! compactions, for hashes and for notifications.
 
-pub(crate) mod hash;
+pub(crate) mod counts;
 pub(crate) mod overlay;
 pub(crate) mod range;
 pub(crate) mod rows;

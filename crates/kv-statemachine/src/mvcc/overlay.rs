@@ -201,12 +201,11 @@ mod tests {
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
-    use crate::machine::KvStateMachine;
-    use crate::mvcc::rows::CHANGES;
+    use crate::mvcc::rows::{CHANGES, SPACE_NAMES};
 
     #[test]
     fn recent_rows_are_only_in_latest() {
-        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store = MemoryState::open(&MemoryDisk::new(), &SPACE_NAMES);
         let mut recent = RecentRows::default();
         let row = Bytes::from_static(b"row");
         recent.set(b"key", Some(&row));

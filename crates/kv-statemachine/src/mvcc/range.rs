@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use super::rows::Version;
 use super::snapshot::{Keys, ReadBudget, Snapshot, read_within};
-use crate::error::{Failed, KvError};
-use crate::limits::{READ_ROW_OVERHEAD, SMALL_READ_BYTES};
-use crate::request::{RangeRequest, SortOrder, SortTarget};
-use crate::response::{KeyValue, RangeResponse};
+
+use crate::types::error::{Failed, KvError};
+use crate::types::limits::{READ_ROW_OVERHEAD, SMALL_READ_BYTES};
+use crate::types::request::{RangeRequest, SortOrder, SortTarget};
+use crate::types::response::{KeyValue, RangeResponse};
 
 /// A range that reads more keys than this is not small.
 const FEW_KEYS: i64 = 64;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raft_storage::{Keyspace, Order, StateView, StorageError};
 
-use crate::response::KeyValue;
+use crate::types::response::KeyValue;
 
 // The spaces of the store.
 pub(crate) const META: Keyspace = Keyspace(0);
@@ -14,6 +14,9 @@ pub(crate) const ENDED: Keyspace = Keyspace(3);
 pub(crate) const MARKS: Keyspace = Keyspace(4);
 pub(crate) const LEASES: Keyspace = Keyspace(5);
 pub(crate) const SPACE_COUNT: usize = 6;
+/// The names of the keyspaces, indexed by number.
+pub(crate) const SPACE_NAMES: [&str; SPACE_COUNT] =
+    ["meta", "latest", "changes", "ended", "marks", "leases"];
 
 /// Revision and sub-revision, which identify one change. Sorted in the order of the changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

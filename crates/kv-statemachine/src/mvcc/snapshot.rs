@@ -11,10 +11,11 @@ use super::rows::{
     Change, LATEST, MARKS, Version, changes, decode_mark_key, ended_version, escape,
     follow_changes, latest, read_latest,
 };
-use crate::counts::Counts;
-use crate::error::{Failed, KvError};
-use crate::limits::MAX_SCANS;
-use crate::request::KeyRange;
+
+use crate::mvcc::counts::Counts;
+use crate::types::error::{Failed, KvError};
+use crate::types::limits::MAX_SCANS;
+use crate::types::request::KeyRange;
 
 /// A readable state: committed, or in the middle of a transaction.
 #[derive(Clone, Copy)]

@@ -13,10 +13,11 @@ use super::queue::{Queue, lock};
 use super::{
     MAX_REVISION_BYTES, PIECE_BYTES, Piece, PieceLimits, WatchConfig, Watcher, WatcherIndex,
 };
-use crate::error::KvError;
-use crate::limits::MAX_WATCHER_BYTES;
+
 use crate::mvcc::rows::{LATEST, Version};
-use crate::view::{KvReader, KvView};
+use crate::read::view::{KvView, LatestView};
+use crate::types::error::KvError;
+use crate::types::limits::MAX_WATCHER_BYTES;
 
 /// The value of [`WatchHub::read_through`] if there are no up-to-date watchers.
 const NO_WATCHERS: i64 = i64::MAX;
@@ -26,6 +27,7 @@ const MAX_OFFERED_BYTES: usize = 4 << 20;
 
 /// Gives new changes to the watchers of one store.
 pub struct WatchHub {
+    latest: LatestView,
     up_to_date: Mutex<UpToDate>,
     /// The revision up to which no up-to-date watcher needs the history any more:
     /// [`UpToDate::through`], or [`NO_WATCHERS`]. It is not in the lock, since the state machine
@@ -83,8 +85,9 @@ pub struct WatchCounts {
 }
 
 impl WatchHub {
-    pub(crate) fn new() -> WatchHub {
+    pub(crate) fn new(latest: LatestView) -> WatchHub {
         WatchHub {
+            latest,
             up_to_date: Mutex::default(),
             read_through: AtomicI64::new(NO_WATCHERS),
             offered: Mutex::default(),
@@ -107,6 +110,11 @@ impl WatchHub {
     pub fn configure(&self, config: WatchConfig) {
         // An error means that the configuration is in use already.
         let _ = self.config.set(config);
+    }
+
+    /// Returns the latest state of the store.
+    pub(super) fn view(&self) -> KvView {
+        self.latest.read().clone()
     }
 
     pub(super) fn config(&self) -> &WatchConfig {
@@ -220,13 +228,13 @@ impl WatchHub {
     }
 
     /// Locks the up-to-date watchers, to add some. End with [`WatchHub::finish`].
-    pub(super) fn lock_to_add(&self, reader: &KvReader) -> MutexGuard<'_, UpToDate> {
+    pub(super) fn lock_to_add(&self) -> MutexGuard<'_, UpToDate> {
         let mut up_to_date = lock(&self.up_to_date);
         if up_to_date.watchers.is_empty() {
             // Stop the removal of history before reading the latest revision. In the other order, a
             // commit between the two could remove changes after that revision.
             self.read_through.store(0, Ordering::SeqCst);
-            up_to_date.through = reader.view().revision();
+            up_to_date.through = self.view().revision();
         }
         up_to_date
     }

@@ -7,7 +7,8 @@ use std::task::Waker;
 
 use super::hub::Counts;
 use super::{Event, SMALL_PIECE_BYTES, WatchUpdate, Watcher};
-use crate::limits::MAX_QUEUED_WATCH_BYTES;
+
+use crate::types::limits::MAX_QUEUED_WATCH_BYTES;
 
 /// Events of one watcher are joined to updates of up to this size, in bytes.
 const UPDATE_BYTES: usize = 1 << 20;

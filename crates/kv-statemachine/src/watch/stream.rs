@@ -11,19 +11,21 @@ use std::task::{Context, Poll};
 use raft_core::planted;
 use raft_storage::StorageError;
 
+use super::hub::WatchHub;
 use super::queue::{Queue, Queued};
 use super::{
     Event, MAX_REVISION_BYTES, PIECE_BYTES, Piece, PieceLimits, SMALL_PIECE_BYTES, WatchRequest,
     WatchUpdate, Watcher,
 };
-use crate::error::KvError;
-use crate::limits::MAX_QUEUED_WATCH_BYTES;
-use crate::request::KeyRange;
-use crate::view::{KvReader, KvView};
+
+use crate::read::view::KvView;
+use crate::types::error::KvError;
+use crate::types::limits::MAX_QUEUED_WATCH_BYTES;
+use crate::types::request::KeyRange;
 
 /// Watchers with a common queue. They end when the stream is dropped.
 pub struct WatchStream {
-    reader: KvReader,
+    hub: Arc<WatchHub>,
     queue: Arc<Queue>,
     watchers: BTreeMap<i64, Entry>,
     /// The next id for a watcher without one.
@@ -44,13 +46,12 @@ struct Entry {
 impl WatchStream {
     /// A stream without watchers. While it has some, [`WatchHub::distribute`] must be called after
     /// each commit; compacted history is not removed before.
-    ///
-    /// [`WatchHub::distribute`]: super::WatchHub::distribute
-    pub fn new(reader: KvReader) -> WatchStream {
-        let counts = Arc::clone(&reader.watch_hub().counts);
+    pub fn new(reader: impl Into<Arc<WatchHub>>) -> WatchStream {
+        let hub: Arc<WatchHub> = reader.into();
+        let counts = Arc::clone(&hub.counts);
         counts.streams.fetch_add(1, Ordering::Relaxed);
         WatchStream {
-            reader,
+            hub,
             queue: Arc::new(Queue::new(counts)),
             watchers: BTreeMap::new(),
             next_id: 0,
@@ -77,7 +78,7 @@ impl WatchStream {
             return Err(KvError::DuplicateWatchId);
         }
         let mut watcher = Watcher::new(id, request, Arc::clone(&self.queue));
-        self.reader.watch_hub().counts.add_watcher(watcher.bytes())?;
+        self.hub.counts.add_watcher(watcher.bytes())?;
         if id == 0 {
             watcher.id = self.free_id();
         }
@@ -89,9 +90,9 @@ impl WatchStream {
     }
 
     fn start(&self, mut watcher: Watcher) -> Arc<Watcher> {
-        let hub = self.reader.watch_hub();
-        let mut up_to_date = hub.lock_to_add(&self.reader);
-        let view = self.reader.view();
+        let hub = &self.hub;
+        let mut up_to_date = hub.lock_to_add();
+        let view = self.hub.view();
         if watcher.request.start_revision == 0 {
             watcher.first = view.revision() + 1;
             watcher.advance(watcher.first);
@@ -131,7 +132,7 @@ impl WatchStream {
     pub fn remove(&mut self, id: i64) -> bool {
         let Some(Entry { watcher, .. }) = self.watchers.remove(&id) else { return false };
         self.progress_from = 0;
-        let hub = self.reader.watch_hub();
+        let hub = &self.hub;
         let mut up_to_date = hub.lock();
         up_to_date.watchers.remove(&watcher);
         // This is done under the lock, so that a reader of history cannot add it again in between.
@@ -166,7 +167,7 @@ impl WatchStream {
     /// Adds a notification for one watcher, if all changes so far are in the queue.
     fn push_progress(&self, id: i64) {
         let Some(Entry { watcher, .. }) = self.watchers.get(&id) else { return };
-        let hub = self.reader.watch_hub();
+        let hub = &self.hub;
         // The hub adds events only while it has this lock. So all events up to this revision are in
         // the queue before the notification.
         let up_to_date = hub.lock();
@@ -184,7 +185,7 @@ impl WatchStream {
     /// hub wakes the task when it has read more. Most calls do not look at each watcher, since this
     /// is called for each update.
     fn push_common_progress(&mut self) -> bool {
-        let hub = self.reader.watch_hub();
+        let hub = &self.hub;
         let mut up_to_date = hub.lock();
         let revision = up_to_date.through;
         let mut queued = self.queue.lock();
@@ -238,8 +239,8 @@ impl WatchStream {
             return None;
         }
         queued.is_reading = true;
-        let (reader, queue) = (self.reader.clone(), Arc::clone(&self.queue));
-        Some(HistoryReader { reader, queue })
+        let (hub, queue) = (Arc::clone(&self.hub), Arc::clone(&self.queue));
+        Some(HistoryReader { hub, queue })
     }
 }
 
@@ -250,7 +251,7 @@ impl Drop for WatchStream {
         }
         // The queue must not keep the watchers, since they have the queue.
         self.queue.clear();
-        let hub = self.reader.watch_hub();
+        let hub = &self.hub;
         hub.lock().waiting.remove(&self.queue.number);
         hub.counts.streams.fetch_sub(1, Ordering::Relaxed);
     }
@@ -259,7 +260,7 @@ impl Drop for WatchStream {
 /// Reads changes for the watchers of a stream that are behind. It may have to wait for a disk, so
 /// it must not run on a thread that serves connections.
 pub struct HistoryReader {
-    reader: KvReader,
+    hub: Arc<WatchHub>,
     queue: Arc<Queue>,
 }
 
@@ -282,7 +283,7 @@ impl HistoryReader {
     ///
     /// If the state cannot be read.
     pub fn read(self) -> Result<HistoryBatch, StorageError> {
-        let view = self.reader.view();
+        let view = self.hub.view();
         let mut behind = self.end_compacted(&view);
         behind.sort_by_key(|watcher| watcher.next());
         let first = behind.first().map(|watcher| watcher.next());
@@ -301,7 +302,7 @@ impl HistoryReader {
         view: &KvView,
         behind: &mut Vec<Arc<Watcher>>,
     ) -> Result<Piece, StorageError> {
-        let hub = self.reader.watch_hub();
+        let hub = &self.hub;
         let is_short = hub.counts().queued_bytes > MAX_QUEUED_WATCH_BYTES;
         loop {
             let limits = PieceLimits {
@@ -347,8 +348,8 @@ impl HistoryReader {
 
     /// Makes the hub serve those watchers again that have been given all changes.
     fn rejoin(&self, behind: &[Arc<Watcher>]) {
-        let hub = self.reader.watch_hub();
-        let mut up_to_date = hub.lock_to_add(&self.reader);
+        let hub = &self.hub;
+        let mut up_to_date = hub.lock_to_add();
         let mut queued = self.queue.lock();
         for watcher in behind {
             let has_all = watcher.next() > up_to_date.through;

@@ -1,106 +1,33 @@
 //! Reads the store from any thread.
 
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
 use raft_storage::{Keyspace, StateView, StorageError};
 
-use crate::alarm::Alarms;
-use crate::auth::{AuthEvent, AuthState, AuthStatus, Caller, Need};
-use crate::counts::Counts;
-use crate::error::ReadError;
-use crate::lease::{self, Lease, LeaseTotals};
-use crate::limits::{CHANGED_ROW_OVERHEAD, UNMEASURED_BYTES};
-use crate::measure::{WriteCost, may_cost_much, measure};
-use crate::meta::{self, Applied};
-use crate::mvcc::hash;
+use crate::exec::measure::{WriteCost, measure};
+use crate::exec::txn::read_txn;
+use crate::exec::writer::Writer;
+use crate::mvcc::counts::Counts;
+use crate::mvcc::overlay::Overlay;
 use crate::mvcc::range::{range, range_if_small};
 use crate::mvcc::rows::LATEST;
 use crate::mvcc::snapshot::Snapshot;
-use crate::request::{
+use crate::read::hash;
+use crate::state::alarms::Alarms;
+use crate::state::auth::AuthState;
+use crate::state::leases::{self, LeaseTotals};
+use crate::state::meta::{self, Applied};
+use crate::types::auth::Caller;
+use crate::types::error::ReadError;
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, UNMEASURED_BYTES};
+use crate::types::permissions::Need;
+use crate::types::request::{
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, RangeRequest,
     RequestOp, TxnRequest,
 };
-use crate::response::{HashKv, RangeResponse, StateHash, TxnResponse};
-use crate::txn::read_txn;
-use crate::watch::WatchHub;
-
-/// Returns views of the store's latest state to other threads. Clones read the same store.
-#[derive(Clone)]
-pub struct KvReader(Arc<Shared>);
-
-struct Shared {
-    latest: RwLock<KvView>,
-    watch_hub: WatchHub,
-    auth_observer: OnceLock<AuthObserver>,
-}
-
-type AuthObserver = Box<dyn Fn(AuthEvent<'_>) + Send + Sync>;
-
-impl KvReader {
-    pub(crate) fn new(first: KvView) -> KvReader {
-        KvReader(Arc::new(Shared {
-            latest: RwLock::new(first),
-            watch_hub: WatchHub::new(),
-            auth_observer: OnceLock::new(),
-        }))
-    }
-
-    /// The state after the latest apply. This is cheap: it copies a few pointers.
-    pub fn view(&self) -> KvView {
-        self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
-    }
-
-    /// The alarms that are raised after the latest apply. This is cheaper than [`KvReader::view`]:
-    /// a caller that drops a view may have to free the data of an old state.
-    pub fn alarms(&self) -> Alarms {
-        self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).alarms.clone()
-    }
-
-    /// The status of authentication after the latest apply. As cheap as [`KvReader::alarms`].
-    pub fn auth_status(&self) -> AuthStatus {
-        self.0.latest.read().unwrap_or_else(|poisoned| poisoned.into_inner()).auth.status()
-    }
-
-    /// Sets the function that is told about logins and changes of users. The thread that applies
-    /// entries calls it, so it must return quickly. Only the first call has an effect.
-    pub fn observe_auth(&self, observer: impl Fn(AuthEvent<'_>) + Send + Sync + 'static) {
-        // An error means that a function is set already.
-        let _ = self.0.auth_observer.set(Box::new(observer));
-    }
-
-    pub(crate) fn report(&self, event: AuthEvent<'_>) {
-        if let Some(observer) = self.0.auth_observer.get() {
-            observer(event);
-        }
-    }
-
-    /// Whether a write may cost much more than its own size, so that it must be
-    /// [measured](KvView::measure) before it is proposed.
-    pub fn must_measure(&self, operation: &Operation) -> bool {
-        // Most writes name single keys and need no view.
-        may_cost_much(operation, &KeyRange::is_single) && {
-            let view = self.view();
-            may_cost_much(operation, &|range| view.is_small_range(range))
-        }
-    }
-
-    /// Gives new changes to the watchers of this store.
-    pub fn watch_hub(&self) -> &WatchHub {
-        &self.0.watch_hub
-    }
-
-    pub(crate) fn publish(&self, view: KvView) {
-        let revision = view.revision();
-        let has_auth_changed = view.auth.status() != self.auth_status();
-        *self.0.latest.write().unwrap_or_else(|poisoned| poisoned.into_inner()) = view;
-        self.0.watch_hub.committed(revision);
-        if has_auth_changed {
-            self.report(AuthEvent::Changed);
-        }
-    }
-}
+use crate::types::response::{HashKv, Lease, RangeResponse, StateHash, TxnResponse};
 
 /// The store as of one apply, with data, revision and counts that are consistent. It does not
 /// change when more entries are applied. A view that is held for a long time keeps old data on the
@@ -298,7 +225,7 @@ impl KvView {
     ///
     /// If the disk fails.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
-        lease::find(self.view.as_ref(), id)
+        leases::find(self.view.as_ref(), id)
     }
 
     /// The keys of a lease, in order. Empty if it does not exist.
@@ -307,12 +234,12 @@ impl KvView {
     ///
     /// If the disk fails.
     pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, StorageError> {
-        lease::keys(self.view.as_ref(), id).collect()
+        leases::keys(self.view.as_ref(), id).collect()
     }
 
     /// All leases, ordered by id. Negative ids come last.
     pub fn leases(&self) -> impl Iterator<Item = Result<Lease, StorageError>> + '_ {
-        lease::leases(self.view.as_ref())
+        leases::leases(self.view.as_ref())
     }
 
     /// The number of leases. This is cheap.
@@ -364,6 +291,12 @@ impl KvView {
         Ok(meta::read_applied(self.view.as_ref())?.0.membership)
     }
 
+    /// Creates a writer on top of this state. `overlay` must be based on the same rows.
+    pub(crate) fn writer(&self, overlay: Overlay) -> Writer {
+        let (counts, alarms, auth) = (self.counts.clone(), self.alarms.clone(), self.auth.clone());
+        Writer::new(overlay, &self.applied, counts, alarms, self.leases, auth)
+    }
+
     fn snapshot(&self) -> Snapshot<'_> {
         Snapshot {
             view: self.view.as_ref(),
@@ -371,5 +304,24 @@ impl KvView {
             revision: self.applied.revision,
             compact_revision: self.applied.compact_revision,
         }
+    }
+}
+
+/// The most recently published view. Clones share it.
+#[derive(Clone)]
+pub(crate) struct LatestView(Arc<RwLock<KvView>>);
+
+impl LatestView {
+    pub fn new(first: KvView) -> LatestView {
+        LatestView(Arc::new(RwLock::new(first)))
+    }
+
+    /// Borrows the view. Commits block while the guard is held.
+    pub fn read(&self) -> RwLockReadGuard<'_, KvView> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set(&self, view: KvView) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = view;
     }
 }

@@ -1,15 +1,12 @@
-//! What each request needs, and whether a caller has it.
+//! Permissions, roles, and the permissions that each request requires.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use raft_storage::{StateView, StorageError};
 
-use super::{AuthError, AuthState, Caller, ROOT, User, reject_if};
-use crate::error::{Failed, KvError};
-use crate::lease;
-use crate::limits::MAX_LEASE_LOOKUPS;
-use crate::request::{DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest};
+use crate::types::request::{
+    DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
+};
 
 /// What is done with keys. The numbers are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +30,7 @@ impl Access {
     }
 
     /// `Read`, `Write` or both of them. Each may be permitted by another role.
-    fn parts(self) -> &'static [Access] {
+    pub(crate) fn parts(self) -> &'static [Access] {
         match self {
             Access::Read => &[Access::Read],
             Access::Write => &[Access::Write],
@@ -56,7 +53,7 @@ pub struct Permission {
 pub struct Role {
     permissions: Vec<Permission>,
     /// The keys that may be read, and those that may be written.
-    keys: [KeySet; 2],
+    pub(crate) keys: [KeySet; 2],
 }
 
 impl Role {
@@ -138,123 +135,9 @@ fn write_access(returns_previous: bool) -> Access {
     if returns_previous { Access::ReadWrite } else { Access::Write }
 }
 
-impl AuthState {
-    /// Whether the requests of this caller have to be checked.
-    pub fn restricts(&self, caller: &Caller) -> bool {
-        self.status.is_enabled && *caller != Caller::Node
-    }
-
-    /// The user that a caller is. `None` if there is none with that name.
-    ///
-    /// # Errors
-    ///
-    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login has ended.
-    pub fn user_of(&self, caller: &Caller) -> Result<Option<&User>, AuthError> {
-        let Caller::User { name, auth_revision } = caller else { return Err(AuthError::EmptyUser) };
-        let user = self.users.get(name);
-        // Any change may have been the deletion of a user who does not exist now.
-        let valid_from = user.map_or(self.status.revision, |user| user.password_set_at);
-        let valid_from = valid_from.max(self.status.disabled_at);
-        reject_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
-        Ok(user)
-    }
-
-    /// Checks that a caller has all that a request needs. The view has the keys of leases.
-    pub(crate) fn authorize(
-        &self,
-        view: &dyn StateView,
-        caller: &Caller,
-        needs: &[Need],
-    ) -> Result<(), Failed> {
-        if !self.restricts(caller) {
-            return Ok(());
-        }
-        let user = self.user_of(caller)?;
-        if user.is_some_and(|user| user.roles.contains(ROOT)) {
-            return Ok(());
-        }
-        let roles = user.into_iter().flat_map(|user| &user.roles);
-        let roles = roles.filter_map(|name| self.roles.get(name)).collect();
-        let mut keys = UserKeys { roles, of_all_roles: [None, None], lease_lookups: 0 };
-        let mut checked_leases = BTreeSet::new();
-        for need in needs {
-            let is_met = match need {
-                Need::Root if user.is_none() => return Err(AuthError::UserNotFound.into()),
-                Need::Root => false,
-                Need::Keys(access, range) => keys.include(*access, &Interval::of(range)),
-                Need::LeaseKeys(access, id) => {
-                    !checked_leases.insert((access, id))
-                        || keys.include_lease(view, *access, *id)?
-                }
-                Need::AllLeaseKeys => keys.include_all_leases(view)?,
-            };
-            reject_if(!is_met, AuthError::PermissionDenied)?;
-        }
-        Ok(())
-    }
-}
-
-/// The keys to which a user has access.
-struct UserKeys<'a> {
-    roles: Vec<&'a Role>,
-    /// As [`Role::keys`], for all roles together. Computed only if no single role is enough.
-    of_all_roles: [Option<KeySet>; 2],
-    /// How many lookups the leases of this request have needed so far.
-    lease_lookups: usize,
-}
-
-impl UserKeys<'_> {
-    fn of_all_roles(&mut self, part: Access) -> &KeySet {
-        let intervals = self.roles.iter().flat_map(|role| &role.keys[part as usize].0);
-        self.of_all_roles[part as usize].get_or_insert_with(|| intervals.cloned().collect())
-    }
-
-    fn include(&mut self, access: Access, interval: &Interval) -> bool {
-        access.parts().iter().all(|&part| {
-            self.roles.iter().any(|role| role.keys[part as usize].contains(interval))
-                || self.of_all_roles(part).contains(interval)
-        })
-    }
-
-    /// This looks for keys of the lease between the permissions. So its cost depends on the number
-    /// of permissions, and not on that of the keys, of which a lease may have a million.
-    fn include_lease(
-        &mut self,
-        view: &dyn StateView,
-        access: Access,
-        id: i64,
-    ) -> Result<bool, Failed> {
-        if lease::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
-            return Ok(true);
-        }
-        if self.lease_lookups > MAX_LEASE_LOOKUPS {
-            return Err(KvError::TooLarge.into());
-        }
-        for &part in access.parts() {
-            let lookups = self.of_all_roles(part).gaps().count();
-            self.lease_lookups += lookups;
-            for (start, end) in self.of_all_roles(part).gaps() {
-                if lease::keys_between(view, id, start, end).next().transpose()?.is_some() {
-                    return Ok(false);
-                }
-            }
-        }
-        Ok(true)
-    }
-
-    fn include_all_leases(&mut self, view: &dyn StateView) -> Result<bool, StorageError> {
-        for key in lease::keys_of_all(view) {
-            if !self.include(Access::Read, &Interval::of(&KeyRange::single(key?))) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-}
-
 /// The keys from `start` up to, not including, `end`. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Interval {
+pub(crate) struct Interval {
     start: Bytes,
     end: End,
 }
@@ -267,7 +150,7 @@ enum End {
 
 impl Interval {
     /// A range that ends before it begins counts as its first key.
-    fn of(range: &KeyRange) -> Interval {
+    pub(crate) fn of(range: &KeyRange) -> Interval {
         let end = if range.is_single() || range.is_empty() {
             End::Before([&range.key[..], b"\0"].concat().into())
         } else {
@@ -279,16 +162,16 @@ impl Interval {
 
 /// Intervals in order, with at least one key between any two.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct KeySet(Vec<Interval>);
+pub(crate) struct KeySet(pub Vec<Interval>);
 
 impl KeySet {
-    fn contains(&self, interval: &Interval) -> bool {
+    pub(crate) fn contains(&self, interval: &Interval) -> bool {
         let after = self.0.partition_point(|own| own.start <= interval.start);
         self.0[..after].last().is_some_and(|own| interval.end <= own.end)
     }
 
     /// The starts and ends of the ranges that are not in the set.
-    fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+    pub(crate) fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let starts = self.0.iter().filter_map(|interval| match &interval.end {
             End::Before(key) => Some(&key[..]),
             End::Unbounded => None,

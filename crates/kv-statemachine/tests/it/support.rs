@@ -1,7 +1,5 @@
 //! Support code for the tests: one replica without Raft. Its entries are applied directly.
 
-pub mod random;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,7 +16,7 @@ use raft_storage::{
     StateStore, StateView, StorageError,
 };
 
-pub use random::Rng;
+pub use kv_statemachine::testing::random::{self, Rng};
 
 /// The membership that every replica starts with.
 pub fn membership() -> Membership {

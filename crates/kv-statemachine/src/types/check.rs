@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::error::KvError;
-use crate::limits::MAX_LEASE_TTL_SECONDS;
-use crate::request::{
+use crate::types::error::KvError;
+use crate::types::limits::MAX_LEASE_TTL_SECONDS;
+use crate::types::request::{
     DeleteRangeRequest, GrantLeaseRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use raft_storage::{Order, StorageError};
 use twox_hash::XxHash3_128;
 
-use super::rows::{Change, ENDED, LATEST, LEASES, changes, ended_version, latest};
-use super::snapshot::Snapshot;
 use crate::codec::backup as codec;
-use crate::error::{KvError, ReadError};
-use crate::request::KeyRange;
-use crate::response::{HashKv, StateHash};
+use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, changes, ended_version, latest};
+use crate::mvcc::snapshot::Snapshot;
+use crate::types::error::{KvError, ReadError};
+use crate::types::request::KeyRange;
+use crate::types::response::{HashKv, StateHash};
 
 /// etcd's hash of all versions up to a revision (0: the latest), computed over the bytes that etcd
 /// would have on its disk:

@@ -12,16 +12,16 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use raft_core::{Index, Membership, NodeId, Position};
 
-use crate::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
-use crate::auth::{AuthError, Caller};
-use crate::check::{check_delete_range, check_grant, check_put, check_txn};
-use crate::error::KvError;
-use crate::request::{
+use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::auth::{AuthError, Caller};
+use crate::types::check::{check_delete_range, check_grant, check_put, check_txn};
+use crate::types::error::KvError;
+use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange,
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder,
     SortTarget, TxnRequest,
 };
-use crate::response::{
+use crate::types::response::{
     CompactResponse, DeleteRangeResponse, GrantLeaseResponse, KeyValue, PutResponse, RangeResponse,
     Response, ResponseOp, TxnResponse,
 };

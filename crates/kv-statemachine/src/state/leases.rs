@@ -30,38 +30,17 @@
 //! in memory. The space `meta` has the [`LeaseTotals`].
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::{Index, Term};
+use raft_core::Index;
 use raft_storage::{Order, StateView, StorageError};
 
-use crate::check::check_grant;
-use crate::error::{Failed, KvError};
-use crate::limits::{CHANGED_ROW_OVERHEAD, MAX_LEASE_BYTES};
 use crate::mvcc::overlay::Overlay;
-use crate::mvcc::rows::{LEASES, Version, corrupt, latest};
-use crate::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest, PutRequest};
-use crate::response::{GrantLeaseResponse, Response};
-use crate::txn::Writer;
-
-/// A lease that exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Lease {
-    /// Its id.
-    pub id: i64,
-    /// The granted TTL, in seconds.
-    pub ttl_seconds: i64,
-    /// The index of the entry that granted it.
-    pub granted_at: Index,
-    /// The index of the entry that renewed it last, or granted it. Only long leases are renewed by
-    /// entries.
-    pub renewed_at: Index,
-    /// The ticks of the replicated clock when that entry was applied.
-    pub(crate) tick: u64,
-    /// The size of its keys as a deletion counts them. At most [`MAX_LEASE_BYTES`].
-    pub(crate) bytes: u64,
-}
+use crate::mvcc::rows::{LEASES, Version, corrupt};
+use crate::types::error::{Failed, KvError};
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_LEASE_BYTES};
+use crate::types::request::PutRequest;
+use crate::types::response::Lease;
 
 /// Totals of all leases. They are also kept in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,12 +56,7 @@ pub(crate) struct LeaseTotals {
 }
 
 impl Lease {
-    /// The granted TTL.
-    pub fn ttl(&self) -> Duration {
-        Duration::from_secs(self.ttl_seconds.unsigned_abs())
-    }
-
-    fn write(&self, overlay: &mut Overlay) {
+    pub(crate) fn write(&self, overlay: &mut Overlay) {
         let mut row = BytesMut::with_capacity(40);
         row.put_i64(self.ttl_seconds);
         row.put_u64(self.granted_at.0);
@@ -147,11 +121,11 @@ fn row_key(kind: &[u8], number: u64, key: &[u8]) -> Bytes {
     Bytes::from([kind, &number.to_be_bytes(), key].concat())
 }
 
-fn lease_row(id: i64) -> Bytes {
+pub(crate) fn lease_row(id: i64) -> Bytes {
     row_key(LEASE, id.cast_unsigned(), &[])
 }
 
-fn renewed_row(renewed_at: Index) -> Bytes {
+pub(crate) fn renewed_row(renewed_at: Index) -> Bytes {
     row_key(RENEWED, renewed_at.0, &[])
 }
 
@@ -218,112 +192,6 @@ fn key_in_row(row: Result<(Bytes, Bytes), StorageError>) -> Result<Bytes, Storag
     let (row, _) = row?;
     let key = row.get(KEY.len() + size_of::<u64>()..).ok_or_else(|| corrupt("leases", &row))?;
     Ok(row.slice_ref(key))
-}
-
-/// Grants a lease. `at` is the index of the entry.
-///
-/// # Errors
-///
-/// Those of [`check_grant`], [`KvError::LeaseExists`].
-pub(crate) fn grant(
-    writer: &mut Writer,
-    request: &GrantLeaseRequest,
-    at: Index,
-) -> Result<Response, Failed> {
-    check_grant(request)?;
-    if find(&writer.overlay, request.lease)?.is_some() {
-        return Err(KvError::LeaseExists.into());
-    }
-    let (id, ttl_seconds) = (request.lease, request.ttl_seconds.max(1));
-    let lease = Lease { id, ttl_seconds, granted_at: at, renewed_at: at, tick: 0, bytes: 0 };
-    start(writer, lease, at);
-    writer.leases.count += 1;
-    writer.leases.granted += 1;
-    let revision = writer.revision;
-    Ok(Response::GrantLease(GrantLeaseResponse { revision, lease: id, ttl_seconds }))
-}
-
-/// Renews a long lease, if it was granted by the entry `granted_at`. `at` is the index of the entry
-/// that renews it.
-///
-/// # Errors
-///
-/// [`KvError::LeaseNotFound`].
-pub(crate) fn renew(
-    writer: &mut Writer,
-    id: i64,
-    granted_at: Index,
-    at: Index,
-) -> Result<Response, Failed> {
-    let found = find(&writer.overlay, id)?.filter(|lease| lease.granted_at == granted_at);
-    let lease = found.ok_or(KvError::LeaseNotFound)?;
-    writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
-    start(writer, lease, at);
-    Ok(Response::RenewLease)
-}
-
-/// Writes a lease whose TTL begins at this entry.
-fn start(writer: &mut Writer, lease: Lease, at: Index) {
-    let lease = Lease { renewed_at: at, tick: writer.leases.ticks, ..lease };
-    lease.write(&mut writer.overlay);
-    let id = Bytes::copy_from_slice(&lease.id.to_be_bytes());
-    writer.overlay.put(LEASES, renewed_row(at), id);
-    writer.leases.newest = at;
-}
-
-/// Deletes a lease and its keys.
-///
-/// # Errors
-///
-/// [`KvError::LeaseNotFound`].
-pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
-    let lease = find(&writer.overlay, id)?.ok_or(KvError::LeaseNotFound)?;
-    delete(writer, lease)?;
-    Ok(Response::RevokeLease { revision: writer.seen_revision() })
-}
-
-/// Deletes a lease and all its keys in one revision. This has no budget: a lease never has more
-/// keys than one revision may delete.
-fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
-    let mut found = Vec::new();
-    for key in keys(&writer.overlay, lease.id) {
-        let key = key?;
-        let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
-        found.push((key, version));
-    }
-    writer.delete(found)?;
-    writer.overlay.delete(LEASES, lease_row(lease.id));
-    writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
-    let count = writer.leases.count.checked_sub(1);
-    writer.leases.count = count.ok_or_else(|| corrupt("leases", &lease_row(lease.id)))?;
-    Ok(())
-}
-
-/// Applies what a leader measured. It has no effect if the entry has another term than the one in
-/// which the time was measured: a later leader has begun the TTLs again.
-pub(crate) fn pass_time(
-    writer: &mut Writer,
-    request: &LeaseTimeRequest,
-    term: Term,
-) -> Result<Response, StorageError> {
-    let is_current = request.term == term;
-    let has_effect = match request.event {
-        LeaseTimeEvent::Expired { lease, renewed_at } if is_current => {
-            match find(&writer.overlay, lease)?.filter(|lease| lease.renewed_at == renewed_at) {
-                Some(lease) => {
-                    delete(writer, lease)?;
-                    true
-                }
-                None => false,
-            }
-        }
-        LeaseTimeEvent::Ticked { ticks } if is_current && ticks == writer.leases.ticks + 1 => {
-            writer.leases.ticks = ticks;
-            true
-        }
-        LeaseTimeEvent::Expired { .. } | LeaseTimeEvent::Ticked { .. } => false,
-    };
-    Ok(Response::LeaseTime { has_effect })
 }
 
 /// Updates the rows of the leases that a key had before a change and has after it.

@@ -2,7 +2,7 @@
 
 use raft_storage::StorageError;
 
-use crate::auth::AuthError;
+use crate::types::auth::AuthError;
 
 /// Why a request is rejected. Every node rejects it in the same way. The messages are exactly
 /// etcd's, because clients compare them. Each description ends with the gRPC status of the error.

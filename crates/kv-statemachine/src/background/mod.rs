@@ -30,9 +30,10 @@ use std::time::Duration;
 
 use raft_core::{NodeId, Position, Time};
 
-use crate::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, Alarms};
-use crate::request::CompactRequest;
-use crate::view::KvView;
+use crate::read::view::KvView;
+use crate::state::alarms::Alarms;
+use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::request::CompactRequest;
 
 /// Which history a cluster keeps when it compacts automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

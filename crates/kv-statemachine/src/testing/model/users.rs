@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{Model, is_inside};
-use crate::auth::{Access, AuthChange, AuthError, Caller, Permission, ROOT};
-use crate::request::{KeyRange, Operation, RequestOp, TxnRequest};
+
+use crate::types::auth::{AuthChange, AuthError, Caller, ROOT};
+use crate::types::permissions::{Access, Permission};
+use crate::types::request::{KeyRange, Operation, RequestOp, TxnRequest};
 
 /// Users, roles and permissions, as plain lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

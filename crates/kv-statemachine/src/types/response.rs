@@ -1,12 +1,13 @@
 //! Replies and responses. Each response has the revision that etcd puts into its header.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::Index;
 
-use crate::alarm::Alarm;
-use crate::error::KvError;
+use crate::types::alarm::Alarm;
+use crate::types::error::KvError;
 
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -174,6 +175,31 @@ pub enum ResponseOp {
 pub struct CompactResponse {
     /// The latest revision.
     pub revision: i64,
+}
+
+/// A lease that exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Lease {
+    /// Its id.
+    pub id: i64,
+    /// The granted TTL, in seconds.
+    pub ttl_seconds: i64,
+    /// The index of the entry that granted it.
+    pub granted_at: Index,
+    /// The index of the entry that renewed it last, or granted it. Only long leases are renewed by
+    /// entries.
+    pub renewed_at: Index,
+    /// The ticks of the replicated clock when that entry was applied.
+    pub(crate) tick: u64,
+    /// The size of its keys as a deletion counts them. At most [`MAX_LEASE_BYTES`](super::limits::MAX_LEASE_BYTES).
+    pub(crate) bytes: u64,
+}
+
+impl Lease {
+    /// The granted TTL.
+    pub fn ttl(&self) -> Duration {
+        Duration::from_secs(self.ttl_seconds.unsigned_abs())
+    }
 }
 
 /// The answer to a [`GrantLeaseRequest`](crate::GrantLeaseRequest).

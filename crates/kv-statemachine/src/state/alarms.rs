@@ -10,79 +10,19 @@
 //! enough again. An alarm that an operator has raised is only cleared by an operator.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use raft_core::NodeId;
 
-use crate::error::KvError;
-use crate::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp};
+use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::error::KvError;
+use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp};
 
 /// The overhead of a key beyond its own size and the value's, in bytes.
 const PUT_OVERHEAD: u64 = 256;
 
 /// How much a lease may enlarge the state, in bytes.
 const LEASE_BYTES: u64 = 64;
-
-/// The problem. The numbers are etcd's. Unknown numbers are stored, but have no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AlarmKind(pub u32);
-
-impl AlarmKind {
-    /// A member has no space left for more data.
-    pub const NO_SPACE: AlarmKind = AlarmKind(1);
-    /// A member's data are damaged.
-    pub const CORRUPT: AlarmKind = AlarmKind(2);
-}
-
-impl fmt::Display for AlarmKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            AlarmKind::NO_SPACE => f.write_str("NOSPACE"),
-            AlarmKind::CORRUPT => f.write_str("CORRUPT"),
-            AlarmKind(number) => number.fmt(f),
-        }
-    }
-}
-
-/// One alarm. Each member has at most one of each kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Alarm {
-    /// The problem.
-    pub kind: AlarmKind,
-    /// The member that has the problem. etcd's clients may name any number.
-    pub member: NodeId,
-}
-
-/// Who raises or clears an alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AlarmSource {
-    /// The member itself, which checks its disk.
-    Member,
-    /// An administrator, through the API.
-    Operator,
-}
-
-/// Whether to raise or to clear an alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AlarmAction {
-    /// Raise it. If a member raised it and then an operator raises it too, only an operator can
-    /// clear it.
-    Raise,
-    /// Clear it. A member cannot clear what an operator has raised.
-    Clear,
-}
-
-/// Raises or clears an alarm. Does not raise the revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct AlarmRequest {
-    /// The action.
-    pub action: AlarmAction,
-    /// The alarm.
-    pub alarm: Alarm,
-    /// Who requests it.
-    pub source: AlarmSource,
-}
 
 /// The raised alarms. Clones share the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -193,7 +133,7 @@ fn put_cost(put: &PutRequest) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::TxnRequest;
+    use crate::types::request::TxnRequest;
 
     const ALARM: Alarm = Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(7) };
 

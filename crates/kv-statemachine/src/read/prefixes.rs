@@ -22,7 +22,7 @@ use bytes::Bytes;
 use raft_storage::{Order, StorageError};
 
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, LATEST};
-use crate::view::KvView;
+use crate::read::view::KvView;
 
 const SEPARATORS: [u8; 2] = *b"/:";
 /// Further separators of a key do not count.

@@ -18,17 +18,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 
-use crate::alarm::{Alarm, AlarmKind, AlarmSource, Alarms};
-use crate::auth;
-use crate::lease::LeaseTotals;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
-use crate::request::MemberAttributes;
+use crate::state::alarms::Alarms;
+use crate::state::auth;
+use crate::state::leases::LeaseTotals;
+use crate::types::alarm::{Alarm, AlarmKind, AlarmSource};
+use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_AUTH, MemberAttributes};
 
-/// The format version of a new store, and the oldest one that this release reads.
-pub(crate) const FIRST_FORMAT: u32 = 3;
-/// The format version with users and roles. A release without them would let everybody in.
-pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
 /// The newest format version of a state that this release reads.
 const LAST_FORMAT: u32 = FORMAT_WITH_AUTH;
 

@@ -5,9 +5,14 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{Index, NodeId, Term};
 
-use crate::alarm::AlarmRequest;
-use crate::auth::AuthChange;
-use crate::meta::{FIRST_FORMAT, FORMAT_WITH_AUTH};
+use crate::types::alarm::AlarmRequest;
+use crate::types::auth::AuthChange;
+
+/// The format version of a new store, and the oldest one that this release reads.
+pub(crate) const FIRST_FORMAT: u32 = 3;
+
+/// The format version with users and roles. A release without them would let everybody in.
+pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
 
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

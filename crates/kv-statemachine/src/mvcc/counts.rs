@@ -357,12 +357,12 @@ mod tests {
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
-    use crate::machine::KvStateMachine;
     use crate::mvcc::overlay::{Overlay, RecentRows};
-    use crate::random::Rng;
+    use crate::mvcc::rows::SPACE_NAMES;
+    use crate::testing::random::Rng;
 
     fn empty() -> Overlay {
-        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store = MemoryState::open(&MemoryDisk::new(), &SPACE_NAMES);
         Overlay::new(store.expect("a new store opens").view(), RecentRows::default())
     }
 

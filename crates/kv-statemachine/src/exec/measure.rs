@@ -6,11 +6,11 @@
 
 use std::borrow::Cow;
 
-use crate::error::{Failed, KvError};
-use crate::limits::{CHANGED_ROW_OVERHEAD, MAX_REWRITTEN_BYTES};
+use crate::exec::txn::check_cost;
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
-use crate::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
-use crate::txn::check_cost;
+use crate::types::error::{Failed, KvError};
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_REWRITTEN_BYTES};
+use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
 
 /// What a write costs beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

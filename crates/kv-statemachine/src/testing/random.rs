@@ -1,24 +1,27 @@
 //! Random requests for few keys, so that they affect each other.
 
 use bytes::Bytes;
-use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use kv_statemachine::{
-    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
-    CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseTimeEvent,
-    LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
-    TxnRequest,
-};
 use raft_core::{Index, NodeId, Term};
+
+use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::auth::{AuthChange, Caller, ROOT};
+use crate::types::permissions::{Access, Permission};
+use crate::types::request::{
+    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
+    KeyRange, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp,
+    SortOrder, SortTarget, TxnRequest,
+};
 
 /// SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
 pub struct Rng(u64);
 
 impl Rng {
+    /// Creates a generator. The same seed always yields the same sequence.
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
 
-    pub fn next(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -28,7 +31,7 @@ impl Rng {
 
     /// A number below `bound`, which is not 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.next_u64() % bound
     }
 
     /// True in one of `n` cases.
@@ -126,6 +129,7 @@ fn lease(rng: &mut Rng) -> i64 {
     if rng.one_in(50) { 0 } else { 1 + rng.below(3) as i64 }
 }
 
+/// One of 14 keys, including edge cases such as `\0` and `\xff`.
 pub fn key(rng: &mut Rng) -> Bytes {
     const KEYS: [&[u8]; 14] = [
         b"a",
@@ -146,6 +150,7 @@ pub fn key(rng: &mut Rng) -> Bytes {
     Bytes::from_static(KEYS[rng.below(KEYS.len() as u64) as usize])
 }
 
+/// A random single key or range, which may be empty.
 pub fn key_range(rng: &mut Rng) -> KeyRange {
     match rng.below(5) {
         0 | 1 => KeyRange::single(key(rng)),
@@ -159,6 +164,7 @@ fn value(rng: &mut Rng) -> Bytes {
     Bytes::from(format!("{}", rng.below(20)))
 }
 
+/// A random put, which may be invalid.
 pub fn put(rng: &mut Rng) -> PutRequest {
     let ignore_value = rng.one_in(8);
     PutRequest {
@@ -171,10 +177,12 @@ pub fn put(rng: &mut Rng) -> PutRequest {
     }
 }
 
+/// A random delete.
 pub fn delete_range(rng: &mut Rng) -> DeleteRangeRequest {
     DeleteRangeRequest { range: key_range(rng), prev_kv: rng.one_in(2) }
 }
 
+/// A random read. `revision` is roughly the latest revision.
 pub fn range(rng: &mut Rng, revision: i64) -> RangeRequest {
     let mut filter =
         |latest: i64| if rng.one_in(6) { rng.below(latest as u64 + 2) as i64 } else { 0 };
@@ -201,6 +209,7 @@ pub fn range(rng: &mut Rng, revision: i64) -> RangeRequest {
     }
 }
 
+/// A random transaction with at most `depth` levels of nested transactions.
 pub fn txn(rng: &mut Rng, revision: i64, depth: u32) -> TxnRequest {
     let compare = (0..rng.below(3)).map(|_| compare(rng, revision)).collect();
     let ops = |rng: &mut Rng| (0..rng.below(4)).map(|_| request_op(rng, revision, depth)).collect();

@@ -1,0 +1,103 @@
+//! Executes compactions, and removes the compacted rows incrementally.
+
+use bytes::Bytes;
+use raft_storage::StorageError;
+
+use crate::exec::writer::Writer;
+use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, changes, mark_key};
+use crate::state::meta::RemovalProgress;
+use crate::types::error::KvError;
+use crate::types::limits::MAX_REMOVED_BYTES;
+
+/// Applies a compaction.
+///
+/// A compaction to revision *c* takes effect immediately: later reads below *c* are rejected, and
+/// hashes leave out versions that ended at or below it. The rows are removed later, a bounded
+/// number at a time, so that no command waits for it. The progress of the removal affects no
+/// response and no hash, so replicas may differ in it.
+///
+/// # Errors
+///
+/// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
+pub(crate) fn compact(
+    writer: &mut Writer,
+    progress: &mut RemovalProgress,
+    revision: i64,
+) -> Result<(), KvError> {
+    if revision <= writer.compact_revision {
+        return Err(KvError::Compacted);
+    }
+    if revision > writer.revision {
+        return Err(KvError::FutureRevision);
+    }
+    // If the removal for the last compaction has reached its revision, it has kept the changes of
+    // that revision. They are examined again. Otherwise the removal continues where it is: if it
+    // started from the beginning at each compaction, it might never end.
+    if progress.next.main == writer.compact_revision {
+        progress.next = Change::first_of(writer.compact_revision);
+    }
+    writer.compact_revision = revision;
+    Ok(())
+}
+
+/// Examines at most `max_examined` changes, fewer if their keys are long, and removes old rows.
+///
+/// It goes through the changes up to the compact revision *c*. For each change it removes the
+/// version that the change ended, and the change that wrote that version. It removes deletions too,
+/// except those at *c* itself, since a client may ask for all changes from *c* on. For the same
+/// reason it keeps versions that were written and ended at *c*. The next compaction examines *c*
+/// again and removes them.
+///
+/// In a [`Change`], `main` is the revision, and `sub` the number of the change within it.
+pub(crate) fn remove_compacted(
+    writer: &mut Writer,
+    progress: &mut RemovalProgress,
+    max_examined: usize,
+) -> Result<(), StorageError> {
+    let target = writer.compact_revision;
+    if !progress.is_pending(target) {
+        return Ok(());
+    }
+    let (rows, is_end) = next_changes(writer, progress.next, max_examined)?;
+    for row in &rows {
+        let Some(previous) = row.kind.previous() else { continue };
+        let id = |change: Change| Bytes::copy_from_slice(&change.encode());
+        if previous.main < target {
+            writer.overlay.delete(CHANGES, id(previous));
+            writer.overlay.delete(ENDED, id(row.at));
+            // Every deletion, and every eighth change of a key, has a mark: a row by which reads at
+            // old revisions find the change.
+            if row.is_marked {
+                writer.overlay.delete(MARKS, mark_key(&row.key, row.at));
+            }
+        }
+        if row.kind.is_deletion() && row.at.main < target {
+            writer.overlay.delete(CHANGES, id(row.at));
+        }
+    }
+    match rows.last() {
+        Some(last) if !is_end => {
+            progress.next = Change { main: last.at.main, sub: last.at.sub + 1 };
+        }
+        _ => *progress = RemovalProgress { through: target, next: Change::first_of(target) },
+    }
+    Ok(())
+}
+
+/// The next changes to examine, and whether they are the last ones.
+fn next_changes(
+    writer: &Writer,
+    next: Change,
+    max_examined: usize,
+) -> Result<(Vec<ChangeRow>, bool), StorageError> {
+    let (mut rows, mut key_bytes) = (Vec::new(), 0);
+    for row in changes(&writer.overlay, next, writer.compact_revision) {
+        if rows.len() == max_examined || key_bytes >= MAX_REMOVED_BYTES {
+            return Ok((rows, false));
+        }
+        let row = row?;
+        key_bytes += row.key.len();
+        rows.push(row);
+    }
+    Ok((rows, true))
+}

@@ -1,0 +1,119 @@
+//! Executes lease commands: grant, renewal, revocation, expiry and clock ticks.
+
+use bytes::{BufMut, Bytes};
+use raft_core::{Index, Term};
+use raft_storage::StorageError;
+
+use crate::exec::writer::Writer;
+use crate::mvcc::rows::{LEASES, corrupt, latest};
+use crate::state::leases::{find, keys, lease_row, renewed_row};
+use crate::types::check::check_grant;
+use crate::types::error::{Failed, KvError};
+use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest};
+use crate::types::response::{GrantLeaseResponse, Lease, Response};
+
+/// Grants a lease. `at` is the index of the entry.
+///
+/// # Errors
+///
+/// Those of [`check_grant`], [`KvError::LeaseExists`].
+pub(crate) fn grant(
+    writer: &mut Writer,
+    request: &GrantLeaseRequest,
+    at: Index,
+) -> Result<Response, Failed> {
+    check_grant(request)?;
+    if find(&writer.overlay, request.lease)?.is_some() {
+        return Err(KvError::LeaseExists.into());
+    }
+    let (id, ttl_seconds) = (request.lease, request.ttl_seconds.max(1));
+    let lease = Lease { id, ttl_seconds, granted_at: at, renewed_at: at, tick: 0, bytes: 0 };
+    start(writer, lease, at);
+    writer.leases.count += 1;
+    writer.leases.granted += 1;
+    let revision = writer.revision;
+    Ok(Response::GrantLease(GrantLeaseResponse { revision, lease: id, ttl_seconds }))
+}
+
+/// Renews a long lease, if it was granted by the entry `granted_at`. `at` is the index of the entry
+/// that renews it.
+///
+/// # Errors
+///
+/// [`KvError::LeaseNotFound`].
+pub(crate) fn renew(
+    writer: &mut Writer,
+    id: i64,
+    granted_at: Index,
+    at: Index,
+) -> Result<Response, Failed> {
+    let found = find(&writer.overlay, id)?.filter(|lease| lease.granted_at == granted_at);
+    let lease = found.ok_or(KvError::LeaseNotFound)?;
+    writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
+    start(writer, lease, at);
+    Ok(Response::RenewLease)
+}
+
+/// Writes a lease whose TTL begins at this entry.
+fn start(writer: &mut Writer, lease: Lease, at: Index) {
+    let lease = Lease { renewed_at: at, tick: writer.leases.ticks, ..lease };
+    lease.write(&mut writer.overlay);
+    let id = Bytes::copy_from_slice(&lease.id.to_be_bytes());
+    writer.overlay.put(LEASES, renewed_row(at), id);
+    writer.leases.newest = at;
+}
+
+/// Deletes a lease and its keys.
+///
+/// # Errors
+///
+/// [`KvError::LeaseNotFound`].
+pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
+    let lease = find(&writer.overlay, id)?.ok_or(KvError::LeaseNotFound)?;
+    delete(writer, lease)?;
+    Ok(Response::RevokeLease { revision: writer.seen_revision() })
+}
+
+/// Deletes a lease and all its keys in one revision. This has no budget: a lease never has more
+/// keys than one revision may delete.
+fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
+    let mut found = Vec::new();
+    for key in keys(&writer.overlay, lease.id) {
+        let key = key?;
+        let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
+        found.push((key, version));
+    }
+    writer.delete(found)?;
+    writer.overlay.delete(LEASES, lease_row(lease.id));
+    writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
+    let count = writer.leases.count.checked_sub(1);
+    writer.leases.count = count.ok_or_else(|| corrupt("leases", &lease_row(lease.id)))?;
+    Ok(())
+}
+
+/// Applies what a leader measured. It has no effect if the entry has another term than the one in
+/// which the time was measured: a later leader has begun the TTLs again.
+pub(crate) fn pass_time(
+    writer: &mut Writer,
+    request: &LeaseTimeRequest,
+    term: Term,
+) -> Result<Response, StorageError> {
+    let is_current = request.term == term;
+    let has_effect = match request.event {
+        LeaseTimeEvent::Expired { lease, renewed_at } if is_current => {
+            match find(&writer.overlay, lease)?.filter(|lease| lease.renewed_at == renewed_at) {
+                Some(lease) => {
+                    delete(writer, lease)?;
+                    true
+                }
+                None => false,
+            }
+        }
+        LeaseTimeEvent::Ticked { ticks } if is_current && ticks == writer.leases.ticks + 1 => {
+            writer.leases.ticks = ticks;
+            true
+        }
+        LeaseTimeEvent::Expired { .. } | LeaseTimeEvent::Ticked { .. } => false,
+    };
+    Ok(Response::LeaseTime { has_effect })
+}

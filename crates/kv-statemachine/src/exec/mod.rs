@@ -1,0 +1,160 @@
+//! Executes commands. This is the only layer that changes the replicated state.
+//!
+//! [`Executor::execute`] authorizes a command, checks the alarms, and dispatches to [`txn`],
+//! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers the rows of a
+//! batch until the state machine commits them. [`measure`] estimates the cost of a write before it
+//! is proposed.
+//!
+//! Every replica must reach the same result, so execution depends only on the command and the
+//! state: never on a clock, on randomness, or on this replica's role.
+
+pub(crate) mod compaction;
+pub(crate) mod leases;
+pub(crate) mod measure;
+pub(crate) mod txn;
+pub(crate) mod writer;
+
+use raft_core::{NodeId, SnapshotMeta};
+use raft_storage::{SnapshotSink, StateMachine, StorageError};
+
+use crate::exec::compaction::compact;
+use crate::exec::txn::ResponseReads;
+use crate::exec::writer::Writer;
+use crate::state::meta::{self, Applied};
+use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
+use crate::types::auth::{AuthError, AuthEvent, Caller, reject_if};
+use crate::types::check::{check_delete_range, check_put, check_txn};
+use crate::types::error::{Failed, KvError};
+use crate::types::permissions::needs;
+use crate::types::request::{MemberAttributes, Operation};
+use crate::types::response::{CompactResponse, Reply, Response};
+
+/// Executes the entry that is being applied.
+pub(crate) struct Executor<'a> {
+    /// The entry's position, and the membership as of that entry.
+    pub applied: &'a SnapshotMeta,
+    /// Reports logins to the node.
+    pub report: &'a dyn Fn(AuthEvent<'_>),
+}
+
+impl Executor<'_> {
+    /// Executes one command. The writer holds its changes until the next commit.
+    pub fn execute(
+        &self,
+        writer: &mut Writer,
+        applied: &mut Applied,
+        caller: &Caller,
+        operation: Operation,
+        reads: ResponseReads,
+    ) -> Result<Reply, StorageError> {
+        // Also for a command that is rejected: an older release could not read it in the log.
+        meta::raise_format(&mut writer.overlay, operation.format_version())?;
+        let outcome = match self.perform(writer, applied, caller, operation, reads) {
+            Ok(response) => Ok(response),
+            Err(Failed::Request(error)) => Err(error),
+            Err(Failed::Storage(error)) => return Err(error),
+        };
+        writer.finish();
+        Ok(Reply { outcome })
+    }
+
+    fn perform(
+        &self,
+        writer: &mut Writer,
+        applied: &mut Applied,
+        caller: &Caller,
+        operation: Operation,
+        reads: ResponseReads,
+    ) -> Result<Response, Failed> {
+        // The proposer has checked the request already, but the state must not depend on that.
+        if writer.auth.restricts(caller) {
+            writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;
+        }
+        writer.alarms.permit(&operation)?;
+        let at = self.applied.position;
+        match operation {
+            Operation::Put(request) => {
+                check_put(&request)?;
+                Ok(Response::Put(txn::put(writer, &request, reads)?))
+            }
+            Operation::DeleteRange(request) => {
+                check_delete_range(&request)?;
+                txn::delete_range(writer, &request, reads)
+            }
+            Operation::Txn(request) => {
+                check_txn(&request, u64::MAX)?;
+                txn::txn(writer, &request, reads)
+            }
+            Operation::Compact(request) => {
+                compact(writer, &mut applied.progress, request.revision)?;
+                Ok(Response::Compact(CompactResponse { revision: writer.revision }))
+            }
+            Operation::SetMemberAttributes { member, attributes } => {
+                self.set_member(writer, member, &attributes)?;
+                Ok(Response::MemberAttributes)
+            }
+            Operation::Alarm(request) => {
+                let AlarmRequest { action, alarm, source } = request;
+                // The member was removed after it proposed this, so it could not clear the alarm.
+                if action == AlarmAction::Raise
+                    && source == AlarmSource::Member
+                    && self.applied.membership.removed.contains(&alarm.member)
+                {
+                    return Err(KvError::MemberNotFound.into());
+                }
+                let (alarm, changed) = writer.alarms.change(request);
+                if changed {
+                    let source = writer.alarms.source(request.alarm);
+                    meta::write_alarm(&mut writer.overlay, request.alarm, source);
+                }
+                Ok(Response::Alarm(alarm))
+            }
+            Operation::GrantLease(request) => leases::grant(writer, &request, at.index),
+            Operation::RevokeLease { lease } => leases::revoke(writer, lease),
+            Operation::RenewLease { lease, granted_at } => {
+                leases::renew(writer, lease, granted_at, at.index)
+            }
+            Operation::LeaseTime(request) => Ok(leases::pass_time(writer, &request, at.term)?),
+            Operation::Auth(change) => {
+                writer.auth.change(&mut writer.overlay, change)?;
+                Ok(Response::Auth)
+            }
+            Operation::Login { token_hash } => {
+                reject_if(!writer.auth.status().is_enabled, AuthError::NotEnabled)?;
+                let (index, token_hash) = (at.index, &token_hash[..]);
+                (self.report)(AuthEvent::Login { index, caller, token_hash });
+                Ok(Response::Login(index))
+            }
+        }
+    }
+
+    /// Removes the alarms of nodes that are no longer members, since they cannot clear them.
+    pub fn remove_alarms_of_former_members(&self, writer: &mut Writer) {
+        let members = &self.applied.membership.members;
+        let gone = |(alarm, _): &(Alarm, _)| !members.contains_key(&alarm.member);
+        for (alarm, source) in writer.alarms.clone().iter().filter(gone) {
+            let action = AlarmAction::Clear;
+            if source == AlarmSource::Member {
+                writer.alarms.change(AlarmRequest { action, alarm, source });
+                meta::write_alarm(&mut writer.overlay, alarm, None);
+            }
+        }
+    }
+
+    fn set_member(
+        &self,
+        writer: &mut Writer,
+        member: NodeId,
+        attributes: &MemberAttributes,
+    ) -> Result<(), KvError> {
+        // A replica that started empty knows no members before the first membership entry.
+        // Attributes that were set before it belong to founding members. They must be stored here
+        // too, so that the states are equal.
+        let known = &self.applied.membership.members;
+        if !known.is_empty() && !known.contains_key(&member) {
+            return Err(KvError::MemberNotFound);
+        }
+        meta::write_member(&mut writer.overlay, member, attributes);
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! The write side of the store: turns puts and deletes into rows, and keeps the key index, the
+//! lease rows and the revision consistent with them.
+
+use bytes::Bytes;
+use raft_storage::StorageError;
+
+use crate::mvcc::counts::Counts;
+use crate::mvcc::overlay::Overlay;
+use crate::mvcc::rows::{
+    CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, Version, latest,
+    mark_key,
+};
+use crate::mvcc::snapshot::Snapshot;
+use crate::state::alarms::Alarms;
+use crate::state::auth::AuthState;
+use crate::state::leases::{self, LeaseTotals};
+use crate::state::meta::Applied;
+
+/// Writes the changes of one batch of commands. It holds the state after the commands applied so
+/// far, committed or not.
+pub(crate) struct Writer {
+    pub overlay: Overlay,
+    pub counts: Counts,
+    /// The revision after the last finished command.
+    pub revision: i64,
+    /// The revision of the last compaction; -1 if there was none.
+    pub compact_revision: i64,
+    /// The alarms that are raised.
+    pub alarms: Alarms,
+    /// Totals of all leases.
+    pub leases: LeaseTotals,
+    /// Users and roles.
+    pub auth: AuthState,
+    /// The number of changes of the current command. They belong to the next revision.
+    changes: u32,
+}
+
+impl Writer {
+    /// Creates a writer on top of a committed state, whose rows the overlay reads.
+    pub fn new(
+        overlay: Overlay,
+        applied: &Applied,
+        counts: Counts,
+        alarms: Alarms,
+        leases: LeaseTotals,
+        auth: AuthState,
+    ) -> Writer {
+        let Applied { revision, compact_revision, .. } = *applied;
+        Writer { overlay, counts, revision, compact_revision, alarms, leases, auth, changes: 0 }
+    }
+
+    /// The readable state, with the changes of the current command so far.
+    pub fn snapshot(&self) -> Snapshot<'_> {
+        Snapshot {
+            view: &self.overlay,
+            counts: &self.counts,
+            revision: self.seen_revision(),
+            compact_revision: self.compact_revision,
+        }
+    }
+
+    /// The latest revision as seen by the current command: one higher when it has changed
+    /// something.
+    pub fn seen_revision(&self) -> i64 {
+        self.revision + i64::from(self.changes > 0)
+    }
+
+    /// Ends the current command. If it has changes, they become one revision.
+    pub fn finish(&mut self) {
+        self.revision = self.seen_revision();
+        self.changes = 0;
+    }
+
+    /// Writes a key.
+    pub fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) -> Result<(), StorageError> {
+        let at = self.next_change();
+        let previous = latest(&self.overlay, key)?;
+        let (create, version, kind) = match &previous {
+            None => (at.main, 1, ChangeKind::Created),
+            Some(old) => {
+                (old.create, old.version + 1, ChangeKind::Updated { previous: old.written })
+            }
+        };
+        let version = Version { create, written: at, version, lease, value };
+        self.overlay.put(LATEST, key.clone(), version.encode());
+        leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
+        self.record(at, kind, key.clone(), previous.as_ref());
+        if kind == ChangeKind::Created {
+            self.counts.created(&self.overlay, key)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes keys, given with their latest versions.
+    pub fn delete(&mut self, found: Vec<(Bytes, Version)>) -> Result<(), StorageError> {
+        for (key, old) in found {
+            let at = self.next_change();
+            self.overlay.delete(LATEST, key.clone());
+            leases::move_key(&mut self.overlay, &key, Some(&old), None)?;
+            self.counts.deleted(&key);
+            self.record(at, ChangeKind::Deleted { previous: old.written }, key, Some(&old));
+        }
+        Ok(())
+    }
+
+    fn next_change(&self) -> Change {
+        Change { main: self.revision + 1, sub: self.changes }
+    }
+
+    fn record(&mut self, at: Change, kind: ChangeKind, key: Bytes, ended: Option<&Version>) {
+        write_change(&mut self.overlay, at, kind, key, ended);
+        self.changes = self.changes.checked_add(1).expect("a command makes fewer changes");
+    }
+}
+
+/// Writes the history of a change. `ended` is the version that the change replaced or deleted.
+pub(crate) fn write_change(
+    overlay: &mut Overlay,
+    at: Change,
+    kind: ChangeKind,
+    key: Bytes,
+    ended: Option<&Version>,
+) {
+    let id = Bytes::copy_from_slice(&at.encode());
+    // A read at an old revision finds a key's history by the marks, which are rows with the key
+    // and a change. So it need not follow all changes of the key back from the latest one.
+    let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
+    if is_marked {
+        overlay.put(MARKS, mark_key(&key, at), Bytes::new());
+    }
+    if let Some(ended) = ended {
+        overlay.put(ENDED, id.clone(), ended.encode());
+    }
+    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, key }.encode());
+}

@@ -1,0 +1,268 @@
+//! The state machine that Raft drives. It ties the lower layers together: it decodes log entries,
+//! executes them, commits the result, and publishes the new state to readers and watchers.
+
+pub(crate) mod reader;
+
+use std::sync::Arc;
+
+use raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
+use raft_storage::{
+    Checkpoint, SnapshotJob, SnapshotSink, SnapshotSource, StateMachine, StateStore, StorageError,
+    advance,
+};
+
+use crate::codec;
+use crate::exec::Executor;
+use crate::exec::compaction::remove_compacted;
+use crate::exec::txn::ResponseReads;
+use crate::exec::writer::Writer;
+use crate::machine::reader::KvReader;
+use crate::mvcc::counts::Counts;
+use crate::mvcc::overlay::{Overlay, RecentRows};
+use crate::mvcc::rows::SPACE_NAMES;
+use crate::read::view::KvView;
+use crate::state::auth::AuthState;
+use crate::state::meta::{self, Applied};
+use crate::types::response::Reply;
+
+/// How many changes a batch examines for a compaction in progress, by default.
+const REMOVAL_PACE: u32 = 256;
+/// An idle run examines this many times more changes than a batch.
+const IDLE_FACTOR: usize = 16;
+
+/// A batch of entries that writes more than this, in bytes, is written to the store in parts. An
+/// entry may write much more than its own size.
+const COMMIT_BYTES: usize = 32 << 20;
+
+/// The replicated key-value store on a [`StateStore`].
+///
+/// The changes of a batch of entries are one commit, an atomic write to the store. If they are
+/// large, they are several commits. Each commit contains the position that it reaches.
+/// [`KvReader`]s see the state after each commit.
+pub struct KvStateMachine {
+    store: Arc<dyn StateStore>,
+    /// The last applied position, and the membership as of it.
+    applied: SnapshotMeta,
+    /// The state after the last commit.
+    current: KvView,
+    reader: KvReader,
+    /// Recently written rows, which the next commands often need.
+    recent: RecentRows,
+    /// See [`KvStateMachine::set_removal_pace`].
+    removal_pace: usize,
+}
+
+impl KvStateMachine {
+    /// The names of the spaces that the store must be opened with, in this order. `mvcc/mod.rs`
+    /// describes them.
+    pub const SPACES: [&'static str; 6] = SPACE_NAMES;
+
+    /// Opens the state in a store. A new store begins with `bootstrap`: the position and the
+    /// membership with which the log of a new node begins.
+    ///
+    /// Reads all keys once to count them.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails, or a newer version wrote the state.
+    pub fn open(
+        store: Arc<dyn StateStore>,
+        bootstrap: SnapshotMeta,
+    ) -> Result<KvStateMachine, StorageError> {
+        let view = store.view();
+        if Applied::read(view.as_ref())?.is_none() {
+            let mut overlay = Overlay::new(view, RecentRows::default());
+            meta::initialize(&mut overlay, &bootstrap);
+            store.commit(overlay.finish().0)?;
+        }
+        let (applied, current) = load(store.as_ref())?;
+        let reader = KvReader::new(current.clone());
+        let removal_pace = REMOVAL_PACE as usize;
+        let recent = RecentRows::default();
+        Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace })
+    }
+
+    /// Sets how many changes each batch of entries examines, at least 1, to remove compacted
+    /// history. The default is 256. A batch always examines at least two changes for each of its
+    /// entries, so that the removal is faster than the writes. Replicas may have different values.
+    pub fn set_removal_pace(&mut self, changes: u32) {
+        self.removal_pace = changes.max(1) as usize;
+    }
+
+    /// A reader for other threads.
+    pub fn reader(&self) -> KvReader {
+        self.reader.clone()
+    }
+
+    /// A writer over the current state. It takes the recent rows out of `self`, and
+    /// [`KvStateMachine::commit`] puts them back.
+    fn writer(&mut self) -> Writer {
+        let recent = std::mem::take(&mut self.recent);
+        let current = &self.current;
+        current.writer(Overlay::new(current.view.clone(), recent))
+    }
+
+    /// Commits the writer's changes and publishes the new state to the readers. Also continues the
+    /// removal of compacted history, and examines at most `max_examined` changes for that.
+    fn commit(
+        &mut self,
+        mut writer: Writer,
+        mut applied: Applied,
+        max_examined: usize,
+    ) -> Result<(), StorageError> {
+        applied.position = self.applied.position;
+        applied.revision = writer.revision;
+        applied.compact_revision = writer.compact_revision;
+        if self.may_remove(writer.compact_revision) {
+            remove_compacted(&mut writer, &mut applied.progress, max_examined)?;
+        }
+        applied.write(&mut writer.overlay);
+        if writer.leases != self.current.leases {
+            meta::write_leases(&mut writer.overlay, &writer.leases);
+        }
+        let (batch, recent) = writer.overlay.finish();
+        self.reader.watch_hub().offer(&batch);
+        self.store.commit(batch)?;
+        self.recent = recent;
+        let Writer { counts, alarms, leases, auth, .. } = writer;
+        self.current = KvView { view: self.store.view(), counts, applied, alarms, leases, auth };
+        self.reader.publish(self.current.clone());
+        Ok(())
+    }
+
+    /// Whether the history up to a compact revision may be removed. Watchers may still need the
+    /// changes that the watch hub has not read yet, and those of the commit in progress.
+    fn may_remove(&self, compact_revision: i64) -> bool {
+        let read_through = self.reader.watch_hub().read_through();
+        let removable = read_through.min(self.current.revision());
+        planted!(RemovesUnreadHistory, let removable = i64::MAX);
+        compact_revision <= removable
+    }
+}
+
+impl StateMachine for KvStateMachine {
+    type Reply = Reply;
+
+    fn applied(&self) -> SnapshotMeta {
+        self.applied.clone()
+    }
+
+    fn durable(&self) -> Result<Index, StorageError> {
+        let applied = Applied::read_durable(self.store.as_ref())?;
+        Ok(applied.map_or(Index::ZERO, |applied| applied.position.index))
+    }
+
+    fn apply(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        replies: &mut Vec<Option<Reply>>,
+    ) -> Result<(), StorageError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let mut writer = self.writer();
+        let mut applied = self.current.applied;
+        let mut uncommitted = 0;
+        for entry in entries {
+            if writer.overlay.written() > COMMIT_BYTES {
+                self.commit(writer, applied, self.removal_pace.max(2 * uncommitted))?;
+                (writer, applied, uncommitted) = (self.writer(), self.current.applied, 0);
+            }
+            advance(&mut self.applied, entry);
+            let executor =
+                Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
+            let reply = match entry.kind {
+                EntryKind::COMMAND => match codec::decode(entry)? {
+                    Ok((caller, operation)) => {
+                        planted!(ChecksOnlyBeforeProposing, let caller = caller.into_node());
+                        planted!(ChecksOnlyOuterTxn, let caller = writer.trust(caller, &operation));
+                        planted!(AcceptsOldAuthRevision, let caller = caller.without_revision());
+                        planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
+                        planted!(ObeysExpiryOfEarlierTerm, let operation = operation.as_of(entry));
+                        planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
+                        let reads = ResponseReads::new(is_awaited(entry));
+                        Some(executor.execute(
+                            &mut writer,
+                            &mut applied,
+                            &caller,
+                            operation,
+                            reads,
+                        )?)
+                    }
+                    Err(error) => Some(Reply { outcome: Err(error) }),
+                },
+                EntryKind::MEMBERSHIP => {
+                    meta::change_membership(&mut writer.overlay, &self.applied.membership)?;
+                    executor.remove_alarms_of_former_members(&mut writer);
+                    None
+                }
+                EntryKind::NOOP => None,
+                _ => return Err(codec::unknown(entry, "entries of this kind are")),
+            };
+            replies.push(reply);
+            uncommitted += 1;
+        }
+        self.commit(writer, applied, self.removal_pace.max(2 * uncommitted))
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.store.flush()
+    }
+
+    /// Continues to remove compacted history.
+    fn idle(&mut self) -> Result<bool, StorageError> {
+        if self.current.is_compaction_finished() {
+            return Ok(false);
+        }
+        if !self.may_remove(self.current.compact_revision()) {
+            return Ok(true);
+        }
+        let writer = self.writer();
+        self.commit(writer, self.current.applied, self.removal_pace * IDLE_FACTOR)?;
+        Ok(!self.current.is_compaction_finished())
+    }
+
+    fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {
+        Ok(Box::new(KvSnapshotJob(self.store.checkpoint()?)))
+    }
+
+    fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        self.recent = RecentRows::default();
+        self.store.install(snapshot)?;
+        (self.applied, self.current) = load(self.store.as_ref())?;
+        self.reader.publish(self.current.clone());
+        Ok(())
+    }
+
+    fn install_unfinished(&self) -> bool {
+        self.store.install_unfinished()
+    }
+
+    fn finish_install(&mut self) -> Result<(), StorageError> {
+        self.store.finish_install()
+    }
+}
+
+/// Writes a checkpoint of the store as a snapshot.
+struct KvSnapshotJob(Box<dyn Checkpoint>);
+
+impl SnapshotJob for KvSnapshotJob {
+    fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError> {
+        let written = self.0.write(sink)?;
+        let (covered, _) = meta::read_applied(written.as_ref())?;
+        Ok(covered)
+    }
+}
+
+/// Reads the state of a store.
+fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
+    let view = store.view();
+    meta::check_format(view.as_ref())?;
+    let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
+    let counts = Counts::build(view.as_ref())?;
+    let alarms = meta::alarms(view.as_ref())?;
+    let leases = meta::leases(view.as_ref())?;
+    let auth = AuthState::load(view.as_ref())?;
+    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth }))
+}

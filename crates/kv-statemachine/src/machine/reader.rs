@@ -1,0 +1,92 @@
+//! The handle through which other threads read and watch the store.
+
+use raft_storage::StateView;
+use std::sync::{Arc, OnceLock};
+
+use crate::exec::measure::may_cost_much;
+use crate::read::view::{KvView, LatestView};
+use crate::state::alarms::Alarms;
+use crate::types::auth::{AuthEvent, AuthStatus};
+use crate::types::request::{KeyRange, Operation};
+use crate::watch::WatchHub;
+
+/// Returns views of the store's latest state to other threads. Clones read the same store.
+#[derive(Clone)]
+pub struct KvReader(Arc<Shared>);
+
+struct Shared {
+    latest: LatestView,
+    watch_hub: Arc<WatchHub>,
+    auth_observer: OnceLock<AuthObserver>,
+}
+
+type AuthObserver = Box<dyn Fn(AuthEvent<'_>) + Send + Sync>;
+
+impl KvReader {
+    pub(crate) fn new(first: KvView) -> KvReader {
+        let latest = LatestView::new(first);
+        let watch_hub = Arc::new(WatchHub::new(latest.clone()));
+        KvReader(Arc::new(Shared { latest, watch_hub, auth_observer: OnceLock::new() }))
+    }
+
+    /// The state after the latest apply. This is cheap: it copies a few pointers.
+    pub fn view(&self) -> KvView {
+        self.0.latest.read().clone()
+    }
+
+    /// The alarms that are raised after the latest apply. This is cheaper than [`KvReader::view`]:
+    /// a caller that drops a view may have to free the data of an old state.
+    pub fn alarms(&self) -> Alarms {
+        self.0.latest.read().alarms.clone()
+    }
+
+    /// The status of authentication after the latest apply. As cheap as [`KvReader::alarms`].
+    pub fn auth_status(&self) -> AuthStatus {
+        self.0.latest.read().auth.status()
+    }
+
+    /// Sets the function that is told about logins and changes of users. The thread that applies
+    /// entries calls it, so it must return quickly. Only the first call has an effect.
+    pub fn observe_auth(&self, observer: impl Fn(AuthEvent<'_>) + Send + Sync + 'static) {
+        // An error means that a function is set already.
+        let _ = self.0.auth_observer.set(Box::new(observer));
+    }
+
+    pub(crate) fn report(&self, event: AuthEvent<'_>) {
+        if let Some(observer) = self.0.auth_observer.get() {
+            observer(event);
+        }
+    }
+
+    /// Whether a write may cost much more than its own size, so that it must be
+    /// [measured](KvView::measure) before it is proposed.
+    pub fn must_measure(&self, operation: &Operation) -> bool {
+        // Most writes name single keys and need no view.
+        may_cost_much(operation, &KeyRange::is_single) && {
+            let view = self.view();
+            may_cost_much(operation, &|range| view.is_small_range(range))
+        }
+    }
+
+    /// Gives new changes to the watchers of this store.
+    pub fn watch_hub(&self) -> &WatchHub {
+        &self.0.watch_hub
+    }
+
+    pub(crate) fn publish(&self, view: KvView) {
+        let revision = view.revision();
+        let has_auth_changed = view.auth.status() != self.auth_status();
+        self.0.latest.set(view);
+        self.0.watch_hub.committed(revision);
+        if has_auth_changed {
+            self.report(AuthEvent::Changed);
+        }
+    }
+}
+
+/// Lets [`WatchStream::new`](crate::watch::WatchStream::new) take a reader.
+impl From<KvReader> for Arc<WatchHub> {
+    fn from(reader: KvReader) -> Arc<WatchHub> {
+        Arc::clone(&reader.0.watch_hub)
+    }
+}

@@ -1,0 +1,9 @@
+//! Serves reads from immutable views of the store, on any thread.
+//!
+//! A [`KvView`](view::KvView) is the state after one commit. It serves ranges and read-only
+//! transactions, computes the [`hash`]es that replicas compare, and reports usage by key prefix
+//! ([`prefixes`]).
+
+pub(crate) mod hash;
+pub(crate) mod prefixes;
+pub(crate) mod view;

@@ -1,0 +1,332 @@
+//! The replicated users and roles, and the permission check. See [`auth`](crate::auth) for the
+//! concepts.
+//!
+//! # Layout
+//!
+//! The whole [`AuthState`] is held in memory and persisted in these rows of the `meta` keyspace.
+//! The values are messages from `proto/balsa/kv/v1/command.proto`.
+//!
+//! | key | value |
+//! |---|---|
+//! | `auth/status` | `AuthStatusRow`; absent until the first change |
+//! | `auth/user/` name | `UserRow` |
+//! | `auth/role/` name | `RoleRow` |
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_storage::{Order, Scan, StateView, StorageError};
+use rpds::RedBlackTreeMapSync;
+
+use crate::codec::auth as codec;
+use crate::mvcc::overlay::Overlay;
+use crate::mvcc::rows::{META, corrupt};
+use crate::state::leases;
+use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, ROOT, User, reject_if};
+use crate::types::error::{Failed, KvError};
+use crate::types::limits::MAX_LEASE_LOOKUPS;
+use crate::types::permissions::{Access, Interval, KeySet, Need, Permission, Role};
+use crate::types::request::KeyRange;
+
+const STATUS_KEY: &str = "auth/status";
+const USER_PREFIX: &str = "auth/user/";
+const ROLE_PREFIX: &str = "auth/role/";
+
+/// All users and roles. Clones are cheap.
+#[derive(Clone, Debug, Default)]
+pub struct AuthState {
+    status: AuthStatus,
+    users: RedBlackTreeMapSync<String, User>,
+    roles: RedBlackTreeMapSync<String, Role>,
+}
+
+impl AuthState {
+    /// The status. It differs after each change.
+    pub fn status(&self) -> AuthStatus {
+        self.status
+    }
+
+    /// All users, ordered by name.
+    pub fn users(&self) -> impl Iterator<Item = (&String, &User)> {
+        self.users.iter()
+    }
+
+    /// All roles, ordered by name.
+    pub fn roles(&self) -> impl Iterator<Item = (&String, &Role)> {
+        self.roles.iter()
+    }
+
+    /// The user with this name.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::UserNotFound`].
+    pub fn user(&self, name: &str) -> Result<&User, AuthError> {
+        self.users.get(name).ok_or(AuthError::UserNotFound)
+    }
+
+    /// The role with this name.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::RoleNotFound`].
+    pub fn role(&self, name: &str) -> Result<&Role, AuthError> {
+        self.roles.get(name).ok_or(AuthError::RoleNotFound)
+    }
+
+    /// Reads the state from its rows.
+    pub(crate) fn load(view: &dyn StateView) -> Result<AuthState, StorageError> {
+        let mut state = AuthState::default();
+        for row in rows(view) {
+            let (key, row) = row?;
+            state.load_row(&key, &row).ok_or_else(|| corrupt("meta", &key))?;
+        }
+        Ok(state)
+    }
+
+    fn load_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        let key = str::from_utf8(key).ok()?;
+        if key == STATUS_KEY {
+            self.status = codec::read_status_row(row)?;
+        } else if let Some(name) = key.strip_prefix(USER_PREFIX) {
+            self.users.insert_mut(name.to_owned(), codec::read_user_row(row)?);
+        } else {
+            let name = key.strip_prefix(ROLE_PREFIX)?;
+            self.roles.insert_mut(name.to_owned(), codec::read_role_row(row)?);
+        }
+        Some(())
+    }
+
+    /// Makes a change, and writes its rows. After an error nothing has changed.
+    pub(crate) fn change(
+        &mut self,
+        overlay: &mut Overlay,
+        change: AuthChange,
+    ) -> Result<(), AuthError> {
+        let is_enabled = self.status.is_enabled;
+        let mut revision = self.status.revision + 1;
+        match change {
+            AuthChange::SetEnabled(enables) if enables == is_enabled => return Ok(()),
+            AuthChange::SetEnabled(true) => {
+                let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
+                reject_if(!root.roles.contains(ROOT), AuthError::NoRootRole)?;
+                (self.status.is_enabled, revision) = (true, self.status.revision);
+            }
+            AuthChange::SetEnabled(false) => {
+                (self.status.is_enabled, self.status.disabled_at) = (false, revision);
+            }
+            AuthChange::AddUser { user: name, password_hash } => {
+                reject_if(name.is_empty(), AuthError::EmptyUser)?;
+                reject_if(self.users.contains_key(&name), AuthError::UserExists)?;
+                let roles = BTreeSet::new();
+                let user = User { password_hash, password_set_at: revision, roles };
+                self.set_user(overlay, name, user);
+            }
+            AuthChange::DeleteUser { user: name } => {
+                reject_if(is_enabled && name == ROOT, AuthError::InvalidChange)?;
+                reject_if(!self.users.remove_mut(&name), AuthError::UserNotFound)?;
+                overlay.delete(META, row_key(USER_PREFIX, &name));
+            }
+            AuthChange::ChangePassword { user: name, password_hash } => {
+                let mut user = self.user(&name)?.clone();
+                user.password_hash = user.password_hash.and(Some(password_hash));
+                user.password_set_at = revision;
+                self.set_user(overlay, name, user);
+            }
+            AuthChange::GrantRole { user: name, role } => {
+                let mut user = self.user(&name)?.clone();
+                if role != ROOT {
+                    self.role(&role)?;
+                }
+                if !user.roles.insert(role) {
+                    return Ok(());
+                }
+                self.set_user(overlay, name, user);
+            }
+            AuthChange::RevokeRole { user: name, role } => {
+                reject_if(is_enabled && name == ROOT && role == ROOT, AuthError::InvalidChange)?;
+                let mut user = self.user(&name)?.clone();
+                reject_if(!user.roles.remove(&role), AuthError::RoleNotGranted)?;
+                self.set_user(overlay, name, user);
+            }
+            AuthChange::AddRole { role } => {
+                reject_if(role.is_empty(), AuthError::EmptyRole)?;
+                reject_if(self.roles.contains_key(&role), AuthError::RoleExists)?;
+                self.set_role(overlay, role, Vec::new());
+            }
+            AuthChange::DeleteRole { role } => {
+                reject_if(is_enabled && role == ROOT, AuthError::InvalidChange)?;
+                reject_if(!self.roles.remove_mut(&role), AuthError::RoleNotFound)?;
+                overlay.delete(META, row_key(ROLE_PREFIX, &role));
+                let users = self.users.clone();
+                for (name, user) in users.iter().filter(|(_, user)| user.roles.contains(&role)) {
+                    let mut user = user.clone();
+                    user.roles.remove(&role);
+                    self.set_user(overlay, name.clone(), user);
+                }
+            }
+            AuthChange::GrantPermission { role, permission } => {
+                let range = &permission.range;
+                reject_if(range.key.is_empty() || range.is_empty(), AuthError::InvalidChange)?;
+                let mut permissions = self.role(&role)?.permissions().to_vec();
+                match permissions.iter_mut().find(|other| other.range == *range) {
+                    Some(other) => other.access = permission.access,
+                    None => permissions.push(permission),
+                }
+                self.set_role(overlay, role, permissions);
+            }
+            AuthChange::RevokePermission { role, range } => {
+                let mut permissions = self.role(&role)?.permissions().to_vec();
+                let found = permissions.iter().position(|other| other.range == range);
+                permissions.remove(found.ok_or(AuthError::PermissionNotGranted)?);
+                self.set_role(overlay, role, permissions);
+            }
+        }
+        self.set_status(overlay, AuthStatus { revision, ..self.status });
+        Ok(())
+    }
+
+    pub(crate) fn set_status(&mut self, overlay: &mut Overlay, status: AuthStatus) {
+        overlay.put(META, STATUS_KEY.into(), codec::status_row(&status));
+        self.status = status;
+    }
+
+    pub(crate) fn set_user(&mut self, overlay: &mut Overlay, name: String, user: User) {
+        overlay.put(META, row_key(USER_PREFIX, &name), codec::user_row(&user));
+        self.users.insert_mut(name, user);
+    }
+
+    pub(crate) fn set_role(
+        &mut self,
+        overlay: &mut Overlay,
+        name: String,
+        permissions: Vec<Permission>,
+    ) {
+        let role = Role::new(permissions);
+        overlay.put(META, row_key(ROLE_PREFIX, &name), codec::role_row(&role));
+        self.roles.insert_mut(name, role);
+    }
+}
+
+impl AuthState {
+    /// Whether the requests of this caller have to be checked.
+    pub fn restricts(&self, caller: &Caller) -> bool {
+        self.status.is_enabled && *caller != Caller::Node
+    }
+
+    /// The user that a caller is. `None` if there is none with that name.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login has ended.
+    pub fn user_of(&self, caller: &Caller) -> Result<Option<&User>, AuthError> {
+        let Caller::User { name, auth_revision } = caller else { return Err(AuthError::EmptyUser) };
+        let user = self.users.get(name);
+        // Any change may have been the deletion of a user who does not exist now.
+        let valid_from = user.map_or(self.status.revision, |user| user.password_set_at);
+        let valid_from = valid_from.max(self.status.disabled_at);
+        reject_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
+        Ok(user)
+    }
+
+    /// Checks that a caller has all that a request needs. The view has the keys of leases.
+    pub(crate) fn authorize(
+        &self,
+        view: &dyn StateView,
+        caller: &Caller,
+        needs: &[Need],
+    ) -> Result<(), Failed> {
+        if !self.restricts(caller) {
+            return Ok(());
+        }
+        let user = self.user_of(caller)?;
+        if user.is_some_and(|user| user.roles.contains(ROOT)) {
+            return Ok(());
+        }
+        let roles = user.into_iter().flat_map(|user| &user.roles);
+        let roles = roles.filter_map(|name| self.roles.get(name)).collect();
+        let mut keys = UserKeys { roles, of_all_roles: [None, None], lease_lookups: 0 };
+        let mut checked_leases = BTreeSet::new();
+        for need in needs {
+            let is_met = match need {
+                Need::Root if user.is_none() => return Err(AuthError::UserNotFound.into()),
+                Need::Root => false,
+                Need::Keys(access, range) => keys.include(*access, &Interval::of(range)),
+                Need::LeaseKeys(access, id) => {
+                    !checked_leases.insert((access, id))
+                        || keys.include_lease(view, *access, *id)?
+                }
+                Need::AllLeaseKeys => keys.include_all_leases(view)?,
+            };
+            reject_if(!is_met, AuthError::PermissionDenied)?;
+        }
+        Ok(())
+    }
+}
+
+/// The keys to which a user has access.
+struct UserKeys<'a> {
+    roles: Vec<&'a Role>,
+    /// As [`Role::keys`], for all roles together. Computed only if no single role is enough.
+    of_all_roles: [Option<KeySet>; 2],
+    /// How many lookups the leases of this request have needed so far.
+    lease_lookups: usize,
+}
+
+impl UserKeys<'_> {
+    fn of_all_roles(&mut self, part: Access) -> &KeySet {
+        let intervals = self.roles.iter().flat_map(|role| &role.keys[part as usize].0);
+        self.of_all_roles[part as usize].get_or_insert_with(|| intervals.cloned().collect())
+    }
+
+    fn include(&mut self, access: Access, interval: &Interval) -> bool {
+        access.parts().iter().all(|&part| {
+            self.roles.iter().any(|role| role.keys[part as usize].contains(interval))
+                || self.of_all_roles(part).contains(interval)
+        })
+    }
+
+    /// This looks for keys of the lease between the permissions. So its cost depends on the number
+    /// of permissions, and not on that of the keys, of which a lease may have a million.
+    fn include_lease(
+        &mut self,
+        view: &dyn StateView,
+        access: Access,
+        id: i64,
+    ) -> Result<bool, Failed> {
+        if leases::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
+            return Ok(true);
+        }
+        if self.lease_lookups > MAX_LEASE_LOOKUPS {
+            return Err(KvError::TooLarge.into());
+        }
+        for &part in access.parts() {
+            let lookups = self.of_all_roles(part).gaps().count();
+            self.lease_lookups += lookups;
+            for (start, end) in self.of_all_roles(part).gaps() {
+                if leases::keys_between(view, id, start, end).next().transpose()?.is_some() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn include_all_leases(&mut self, view: &dyn StateView) -> Result<bool, StorageError> {
+        for key in leases::keys_of_all(view) {
+            if !self.include(Access::Read, &Interval::of(&KeyRange::single(key?))) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// All rows of the [`AuthState`].
+pub(crate) fn rows(view: &dyn StateView) -> Scan<'_> {
+    view.scan(META, b"auth/", Some(b"auth0"), Order::Ascending)
+}
+
+fn row_key(prefix: &str, name: &str) -> Bytes {
+    [prefix, name].concat().into()
+}

@@ -1,0 +1,201 @@
+//! Callers, users, changes to users and roles, and authentication errors.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use bytes::Bytes;
+use raft_core::Index;
+
+use crate::types::permissions::Permission;
+use crate::types::request::KeyRange;
+
+/// The name of the role that may do everything, and of a user who must have it.
+pub const ROOT: &str = "root";
+
+/// Who makes a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Caller {
+    /// A client that has not said who it is. It may do nothing while authentication is enabled.
+    #[default]
+    Anonymous,
+    /// A node itself, or the program that embeds it. It may do everything.
+    Node,
+    /// A client that has proved its name.
+    User {
+        /// The name. There need not be such a user.
+        name: String,
+        /// The auth revision at which the password was checked. `None` for a client certificate,
+        /// which is valid for whoever has the name.
+        auth_revision: Option<u64>,
+    },
+}
+
+impl Caller {
+    /// The name, if this is a user.
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Caller::User { name, .. } => Some(name),
+            Caller::Anonymous | Caller::Node => None,
+        }
+    }
+}
+
+/// A change of users, roles or permissions. It needs the role [`ROOT`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(missing_docs, reason = "`user` and `role` are names; the variants describe the rest")]
+pub enum AuthChange {
+    /// Enable or disable authentication. To enable it, the user `root` must have the role `root`.
+    SetEnabled(bool),
+    /// Add a user with the bcrypt hash of a password, or without a password.
+    AddUser { user: String, password_hash: Option<Bytes> },
+    /// Delete a user.
+    DeleteUser { user: String },
+    /// Replace the hash of the password. A user without a password stays without one.
+    ChangePassword { user: String, password_hash: Bytes },
+    /// Give a role to a user. The role `root` need not be added before.
+    GrantRole { user: String, role: String },
+    /// Take a role from a user.
+    RevokeRole { user: String, role: String },
+    /// Add a role without permissions.
+    AddRole { role: String },
+    /// Delete a role, and take it from its users.
+    DeleteRole { role: String },
+    /// Give a permission to a role. It replaces one for the same range.
+    GrantPermission { role: String, permission: Permission },
+    /// Take the permission for exactly this range from a role.
+    RevokePermission { role: String, range: KeyRange },
+}
+
+/// Describes the change, without the hash of a password.
+impl fmt::Display for AuthChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AuthChange::SetEnabled(true) => write!(f, "enable authentication"),
+            AuthChange::SetEnabled(false) => write!(f, "disable authentication"),
+            AuthChange::AddUser { user, .. } => write!(f, "add user {user}"),
+            AuthChange::DeleteUser { user } => write!(f, "delete user {user}"),
+            AuthChange::ChangePassword { user, .. } => write!(f, "change the password of {user}"),
+            AuthChange::GrantRole { user, role } => write!(f, "grant role {role} to {user}"),
+            AuthChange::RevokeRole { user, role } => write!(f, "revoke role {role} from {user}"),
+            AuthChange::AddRole { role } => write!(f, "add role {role}"),
+            AuthChange::DeleteRole { role } => write!(f, "delete role {role}"),
+            AuthChange::GrantPermission { role, permission: Permission { access, range } } => {
+                write!(f, "grant {} on {range} to role {role}", access.name())
+            }
+            AuthChange::RevokePermission { role, range } => {
+                write!(f, "revoke {range} from role {role}")
+            }
+        }
+    }
+}
+
+/// Why a caller or an [`AuthChange`] is rejected. The messages are exactly etcd's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
+pub enum AuthError {
+    /// The caller is anonymous, or a new user has no name.
+    #[error("etcdserver: user name is empty")]
+    EmptyUser,
+    /// The caller lacks a permission.
+    #[error("etcdserver: permission denied")]
+    PermissionDenied,
+    /// The login is outdated. The client must log in again.
+    #[error("etcdserver: revision of auth store is old")]
+    OldRevision,
+    /// The token is wrong or has ended. The client must log in again.
+    #[error("etcdserver: invalid auth token")]
+    InvalidToken,
+    /// A login with an unknown name or a wrong password.
+    #[error("etcdserver: authentication failed, invalid user ID or password")]
+    LoginFailed,
+    /// A login of a user without a password.
+    #[error("auth: authentication failed, password was given for no password user")]
+    NoPassword,
+    /// A login while authentication is disabled. Clients continue without a token.
+    #[error("etcdserver: authentication is not enabled")]
+    NotEnabled,
+    /// bcrypt would ignore the end of this new password.
+    #[error("bcrypt: password length exceeds 72 bytes")]
+    PasswordTooLong,
+    /// Authentication cannot be enabled without the user `root`.
+    #[error("etcdserver: root user does not exist")]
+    NoRootUser,
+    /// Authentication cannot be enabled while the user `root` lacks the role `root`.
+    #[error("etcdserver: root user does not have root role")]
+    NoRootRole,
+    /// The change would lock `root` out, or a permission is invalid.
+    #[error("etcdserver: invalid auth management")]
+    InvalidChange,
+    /// A new user has the name of an existing one.
+    #[error("etcdserver: user name already exists")]
+    UserExists,
+    /// There is no such user.
+    #[error("etcdserver: user name not found")]
+    UserNotFound,
+    /// A new role has no name.
+    #[error("etcdserver: role name is empty")]
+    EmptyRole,
+    /// A new role has the name of an existing one.
+    #[error("etcdserver: role name already exists")]
+    RoleExists,
+    /// There is no such role.
+    #[error("etcdserver: role name not found")]
+    RoleNotFound,
+    /// The user does not have the role to revoke.
+    #[error("etcdserver: role is not granted to the user")]
+    RoleNotGranted,
+    /// A request to grant a permission contains none.
+    #[error("etcdserver: permission not given")]
+    PermissionNotGiven,
+    /// The role does not have the permission to revoke.
+    #[error("etcdserver: permission is not granted to the role")]
+    PermissionNotGranted,
+}
+
+/// What the state machine tells its node; see
+/// [`KvReader::observe_auth`](crate::KvReader::observe_auth).
+#[derive(Clone, Copy, Debug)]
+pub enum AuthEvent<'a> {
+    /// Readers see another [`AuthState`](crate::auth::AuthState) now.
+    Changed,
+    /// An [`Operation::Login`](crate::Operation::Login) is being applied.
+    Login {
+        /// The index of its entry.
+        index: Index,
+        /// Who has logged in.
+        caller: &'a Caller,
+        /// The hash of the new token.
+        token_hash: &'a [u8],
+    },
+}
+
+/// Whether authentication is enabled, and the auth revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuthStatus {
+    /// Whether permissions are checked.
+    pub is_enabled: bool,
+    /// The auth revision; 1 in a new store. As in etcd, enabling authentication does not raise it.
+    pub revision: u64,
+    /// The auth revision at which authentication was last disabled. That has ended all logins.
+    pub(crate) disabled_at: u64,
+}
+
+impl Default for AuthStatus {
+    fn default() -> AuthStatus {
+        AuthStatus { is_enabled: false, revision: 1, disabled_at: 0 }
+    }
+}
+
+/// A user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct User {
+    /// The bcrypt hash of the password. `None`: the user cannot log in, and needs a certificate.
+    pub password_hash: Option<Bytes>,
+    /// The auth revision at which the user was added or got a new password.
+    pub password_set_at: u64,
+    /// The names of the roles.
+    pub roles: BTreeSet<String>,
+}
+
+pub(crate) fn reject_if(is_rejected: bool, error: AuthError) -> Result<(), AuthError> {
+    if is_rejected { Err(error) } else { Ok(()) }
+}
