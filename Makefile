@@ -160,7 +160,7 @@ doc-check:
 	RUSTDOCFLAGS="-D warnings" cargo doc --release --no-deps --document-private-items $(SELECTION)
 
 rules:
-	cargo test --release $(SELECTION) --test repository -- --nocapture
+	cargo test --package balsa-testkit --no-default-features --test repository -- --nocapture
 
 deny:
 	@if command -v cargo-deny >/dev/null; then \

@@ -161,7 +161,7 @@ fn ways_around_permissions_are_found() {
     assert_found("accepts-old-auth-revision");
 }
 
-/// The opposite is checked in `crates/node/tests/repository/planted_bugs.rs`: releases do not
+/// The opposite is checked in `crates/node/tests/process/planted_bugs.rs`: releases do not
 /// contain these names.
 #[test]
 fn a_program_built_with_planted_bugs_contains_their_names() {

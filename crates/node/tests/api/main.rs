@@ -3,7 +3,6 @@
 mod binary;
 mod dev_command;
 mod elections;
-mod fuzz;
 mod gateway;
 mod grpc;
 mod http;

@@ -10,11 +10,11 @@ use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{self as wire, RangeRequest};
 use proto::mvccpb::{Event, KeyValue};
+use testkit::Random;
 
 use super::harness::{
     CALL_TIMEOUT, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches, balsa, connect, etcd_tools,
 };
-use super::random::Random;
 
 const KEYS: u64 = 100_000;
 /// This many of the keys are changed often.
@@ -279,8 +279,8 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
 
 /// A shell that finds the programs of Balsa and etcd.
 fn shell(directory: &Path, script: &str) -> Command {
-    let programs = Path::new(env!("CARGO_BIN_EXE_balsa")).parent().expect("it is in a directory");
-    assert!(programs.join("kvctl").exists(), "kvctl is missing: run `make build` first");
+    let kvctl = testkit::binaries::kvctl();
+    let programs = kvctl.parent().expect("kvctl is in the same directory as balsa");
     let system = std::env::var("PATH").expect("there is a PATH");
     let path = format!("{}:{}:{system}", programs.display(), etcd_tools().display());
     let mut command = Command::new("sh");

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use proto::etcdserverpb::PutRequest;
+use testkit::Random;
 
 use super::harness::{CALL_TIMEOUT, Load, Network, STEP_TIMEOUT, TestCluster};
-use super::random::Random;
 
 /// The number of values in the snapshot, and their size. They cannot be compressed.
 const VALUES: usize = 256;

@@ -38,7 +38,7 @@ async fn a_member_catches_up_however_long_its_snapshot_takes() {
 /// The same with 350,000 writes. With 5,000 writes a second, this takes more than a minute; the
 /// test prints the rate.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes; run by `make proofs`"]
+#[ignore = "takes 3 minutes; run by `make test-long`"]
 async fn a_member_catches_up_under_five_thousand_writes_a_second() {
     let transfer = Step { writes: 50_000, time: Duration::from_secs(10) };
     let installation = Step { writes: 300_000, time: Duration::from_secs(60) };

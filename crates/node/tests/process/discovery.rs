@@ -18,8 +18,8 @@ use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backups::succeed;
+use super::harness::certificates::SOURCE;
 use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
-use super::tls::certificates::SOURCE;
 
 /// The domain of the name server. All hosts in it have the address of the cluster.
 const DOMAIN: &str = "balsa.test";
@@ -82,8 +82,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
 async fn kvctl_finds_its_endpoints_by_srv_records() {
     let cluster = TestCluster::start(1, &[]).await;
     let dns = NameServer::start(&cluster).await;
-    let kvctl = Path::new(env!("CARGO_BIN_EXE_balsa")).with_file_name("kvctl");
-    assert!(kvctl.exists(), "kvctl is missing: run `make build` first");
+    let kvctl = testkit::binaries::kvctl();
     let expect = |flags: &str, code: i32, text: &str| {
         let mut command = Command::new("unshare");
         command.args(dns.unshare_args(&kvctl)).args(["-d", DOMAIN, "put", "k", "v"]);

@@ -52,7 +52,7 @@ async fn expensive_small_requests_use_limited_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute; run by `make proofs`"]
+#[ignore = "takes a minute; run by `make test-long`"]
 async fn expensive_small_requests_use_limited_memory_with_many_small_keys() {
     send_expensive_requests(SMALL_KEYS).await;
 }

@@ -9,6 +9,7 @@ use bench::client::Connection;
 use http::Request;
 use prost::Message as _;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use testkit::Random;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -18,7 +19,6 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, memory, raise_open_files};
-use super::random::Random;
 
 /// The number of idle connections, and how many are opened at the same time.
 const IDLE_CONNECTIONS: usize = 10_000;

@@ -9,13 +9,13 @@ use bench::client::Connection;
 use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::peer_client::PeerClient;
 use proto::etcdserverpb::PutRequest;
+use testkit::Random;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::harness::{CALL_TIMEOUT, Load, TestCluster};
-use super::random::Random;
 
 /// The number of invalid requests to each port.
 const INVALID_REQUESTS: u64 = 10_000;

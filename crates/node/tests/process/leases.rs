@@ -77,7 +77,7 @@ async fn leases_survive_leaders_that_are_paused_or_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 11 minutes; run by `make proofs`"]
+#[ignore = "takes 11 minutes; run by `make test-long`"]
 async fn a_hundred_thousand_leases_survive_five_leaders() {
     let plan = Plan {
         kept: 100_000,

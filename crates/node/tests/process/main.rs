@@ -45,8 +45,9 @@ mod networks;
 mod overload;
 mod pages;
 mod partitions;
-#[path = "../../../raft-driver/tests/it/support/random.rs"]
-mod random;
+mod performance;
+#[cfg(feature = "rocksdb")]
+mod planted_bugs;
 mod requests;
 mod tls;
 mod traces;

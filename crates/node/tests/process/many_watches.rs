@@ -49,7 +49,7 @@ async fn ten_thousand_watches_get_each_event_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 4 minutes, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes 4 minutes, and needs an idle machine; run by `make test-long`"]
 async fn ten_thousand_watches_hardly_delay_writes() {
     // Many short rounds, so that a slow period of the disk affects both sides.
     for streams in STREAMS {
@@ -216,7 +216,7 @@ async fn a_member_with_ten_thousand_watches_stops_soon() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs an idle machine; run by `make proofs`"]
+#[ignore = "needs an idle machine; run by `make test-long`"]
 async fn a_member_with_ten_thousand_watches_stops_within_a_second() {
     stop_with_watches(Duration::from_secs(1)).await;
 }
@@ -249,7 +249,7 @@ async fn stop_with_watches(limit: Duration) {
 /// One watch of all keys at the leader must add little to the CPU time that all members need for a
 /// put. The same is measured with etcd.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 2 minutes, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes 2 minutes, and needs an idle machine; run by `make test-long`"]
 async fn a_watch_of_all_keys_adds_little_cpu_time() {
     measure_added_cpu("etcd", &etcd_tools().join("etcd")).await;
     let added = measure_added_cpu("balsa", &balsa()).await;

@@ -5,8 +5,9 @@
 
 use std::time::{Duration, Instant};
 
+use testkit::Random;
+
 use super::harness::{Link, Load, Network, TestCluster};
-use super::random::Random;
 
 /// The delay and the bandwidth of a slow link in each direction.
 const DELAY: Duration = Duration::from_millis(150);

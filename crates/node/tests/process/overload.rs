@@ -106,7 +106,7 @@ async fn with_busy_processors_excess_requests_are_rejected() {
 
 /// As the first test, but longer, to notice memory that grows slowly.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes; run by `make proofs`"]
+#[ignore = "takes 3 minutes; run by `make test-long`"]
 async fn excess_requests_are_rejected_at_once_for_two_minutes() {
     overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }

@@ -15,6 +15,7 @@ use proto::etcdserverpb::{
     WatchProgressRequest, kv_client::KvClient, request_op::Request as Step,
     watch_request::RequestUnion,
 };
+use testkit::Random;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::tokio_stream::once;
@@ -24,7 +25,6 @@ use super::harness::{
     CALL_TIMEOUT, FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches,
     WatchingClient, balsa, connect, etcd_tools, memory,
 };
-use super::random::Random;
 
 /// Random writes, compactions, leases and watches get the same answers and events from both
 /// programs.
@@ -300,7 +300,7 @@ async fn reads_and_watches_continue_at_another_member_without_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 9 minutes on a busy machine; run by `make proofs`"]
+#[ignore = "takes 9 minutes on a busy machine; run by `make test-long`"]
 async fn reads_and_watches_continue_without_a_gap_after_100_kills() {
     kill_members(100).await;
 }

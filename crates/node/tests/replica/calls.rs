@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use balsa::replica::{CallError, Ending};
 use raft_driver::request::{NotDone, RequestError, Unknown};
+use testkit::journal::command;
 
-use crate::journal::command;
 use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, until, write, write_while_log_hangs};
 
 /// How many calls may be pending at the same time.

@@ -5,8 +5,8 @@ use balsa::replica::{CallError, Ending, Replica, ReplicaHandle};
 use raft_core::Change;
 use raft_driver::Fatal;
 use raft_driver::request::{NotDone, RequestError};
+use testkit::journal::Reply;
 
-use crate::journal::Reply;
 use crate::support::faulty_log::WriteOutcome;
 use crate::support::faulty_machine::{FAIL, PANIC};
 use crate::support::{

@@ -3,8 +3,6 @@
 
 mod calls;
 mod endings;
-#[path = "../../../raft-driver/tests/it/support/journal.rs"]
-mod journal;
 mod raft_runs;
 mod stop;
 mod support;

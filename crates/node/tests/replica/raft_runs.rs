@@ -9,8 +9,8 @@ use balsa::replica::{Ending, Observer, ReplicaHandle};
 use raft_core::{Incarnation, NodeId};
 use raft_driver::queues::Notice;
 use raft_net::{HandshakeError, TransportEvent};
+use testkit::journal::{Reply, command};
 
-use crate::journal::{Reply, command};
 use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, thread_layouts, until, write};
 
 /// The longest time of a call. If its input were lost, the call would take longer.

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use balsa::replica::{CallError, Ending, ReplicaHandle};
 use raft_driver::request::RequestError;
+use testkit::journal::Reply;
 
-use crate::journal::Reply;
 use crate::support::{
     TIMEOUT, TestNode, UNKNOWN, in_time, thread_layouts, until, write, write_while_log_hangs,
 };

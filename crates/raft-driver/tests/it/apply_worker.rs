@@ -8,10 +8,10 @@ use raft_driver::apply_worker::ApplyWorker;
 use raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
 use raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
 use raft_storage::StateMachine;
+use testkit::journal::{Journal, Reply};
 
 use crate::support::disks::Disks;
 use crate::support::entry;
-use crate::support::journal::{Journal, Reply};
 
 const NODE: NodeId = NodeId(1);
 /// Identifies the current run of the node's process.

@@ -6,9 +6,9 @@ use raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
 use raft_driver::request::{CallId, Done, NotDone, RequestBody, RequestError, Unknown};
 use raft_driver::{Driver, Fatal, Worker};
 use raft_storage::StateMachine;
+use testkit::journal;
 
 use crate::support::cluster::{ADMITTED_REQUESTS, Cluster};
-use crate::support::journal;
 
 /// Limits with which snapshots and purges happen after a few entries.
 fn short_logs() -> Limits {

@@ -14,11 +14,11 @@ use raft_driver::request::{CallId, NotDone, RequestError, Waiter};
 use raft_driver::{DriverLimits, Fatal, Worker};
 use raft_storage::memory::MemoryDisk;
 use raft_storage::{LogWrite, SnapshotStore, StateMachine};
+use testkit::Random;
+use testkit::journal::{Journal, Reply};
 
 use crate::support::disks::{Disks, take_snapshot};
 use crate::support::entry;
-use crate::support::journal::{Journal, Reply};
-use crate::support::random::Random;
 
 const SENDER: NodeId = NodeId(2);
 const ID: TransferId = TransferId { incarnation: Incarnation(5), counter: 1 };

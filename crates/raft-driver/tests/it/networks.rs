@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use raft_core::{Limits, NodeId, Term};
 use raft_driver::Worker;
+use testkit::Random;
 
 use crate::support::cluster::Cluster;
-use crate::support::random::Random;
 
 /// How many seconds a fault lasts.
 const SECONDS: usize = 60;

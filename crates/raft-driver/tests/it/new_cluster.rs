@@ -8,9 +8,9 @@ use raft_core::{
 use raft_driver::request::{Answer, CallId, Done, RequestBody};
 use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_storage::{LogWrite, StateMachine};
+use testkit::journal::{Journal, command};
 
 use crate::support::disks::Disks;
-use crate::support::journal::{Journal, command};
 use crate::support::{entry, run_until_idle};
 
 const OWN: NodeId = NodeId(1);

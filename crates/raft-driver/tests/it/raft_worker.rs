@@ -15,8 +15,7 @@ use raft_driver::request::{
 use raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
 };
-
-use crate::support::journal::{Reply, command};
+use testkit::journal::{Reply, command};
 
 const NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

@@ -9,9 +9,9 @@ use raft_driver::request::{CallId, RequestBody};
 use raft_driver::{Driver, DriverConfig, Worker};
 use raft_net::{Frame, FrameBody, SnapshotChunk, SnapshotHeader, TransportEvent};
 use raft_storage::StateMachine;
+use testkit::journal::{Journal, command};
 
 use crate::support::disks::{Disks, take_snapshot};
-use crate::support::journal::{Journal, command};
 use crate::support::{entry, run_until_idle, run_worker};
 
 /// Starts node 1 of a cluster of `voters` nodes. Its state machine has background work

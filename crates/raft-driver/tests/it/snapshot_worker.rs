@@ -6,10 +6,10 @@ use raft_core::{Event, Membership, NodeId, SnapshotMeta};
 use raft_driver::queues::{ApplyItem, Output, PreparedSnapshot, SnapshotInbox};
 use raft_driver::snapshot_worker::SnapshotWorker;
 use raft_storage::{SnapshotStore, StateMachine};
+use testkit::journal::Journal;
 
 use crate::support::disks::{Disks, take_snapshot};
 use crate::support::entry;
-use crate::support::journal::Journal;
 
 fn open() -> (Journal, Arc<dyn SnapshotStore>) {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));

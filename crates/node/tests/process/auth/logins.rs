@@ -32,7 +32,7 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes a minute, and needs an idle machine; run by `make test-long`"]
 async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
     for program in [etcd_tools().join("etcd"), balsa()] {
         let mut cluster = unstarted(&program, 1, "--bcrypt-cost=10");

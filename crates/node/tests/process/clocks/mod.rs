@@ -50,7 +50,7 @@ async fn clocks_that_jump_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes; run by `make proofs`"]
+#[ignore = "takes 3 minutes; run by `make test-long`"]
 async fn clocks_that_jump_often_change_nothing() {
     change_clocks(&[&JUMPS[..], &MORE_JUMPS, &JUMPS].concat()).await;
 }

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use bench::client::Connection;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use testkit::Random;
 use tokio::task::JoinSet;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
 use crate::harness::{CALL_TIMEOUT, TestCluster};
-use crate::random::Random;
 
 /// The size of each disk.
 const DISK_BYTES: u64 = 300 << 20;
@@ -38,7 +38,7 @@ async fn no_member_ends_when_its_disk_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 5 minutes; run by `make proofs`"]
+#[ignore = "takes 5 minutes; run by `make test-long`"]
 async fn no_member_ends_when_its_disk_is_filled_ten_times() {
     fill_and_delete(10).await;
 }

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use bench::client::Connection;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use testkit::Random;
 use tonic::Status;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
 use crate::harness::{CALL_TIMEOUT, Load, TestCluster};
-use crate::random::Random;
 
 /// The quota of the state, in bytes.
 const QUOTA: u64 = 96 << 20;

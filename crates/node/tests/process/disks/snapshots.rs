@@ -4,11 +4,11 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use testkit::Random;
 
 use super::small::SmallDisk;
 use super::until_put_error_is;
 use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
-use crate::random::Random;
 
 /// The size of the data that a test writes, in bytes.
 const WRITTEN_BYTES: usize = 20 << 20;

@@ -1,12 +1,11 @@
 //! Test that `etcdctl` prints the same output with Balsa as with etcd.
 //!
-//! `table.txt` is a list of invocations. They are run in this order against a new node of etcd,
+//! [`SHARED_SCRIPT`] is a list of invocations. They are run in this order against a new node of etcd,
 //! and then against a new node of Balsa with the same address and flags. So ids, revisions and
 //! counts must be equal, too. Standard output, standard error and the exit code are compared to
 //! the byte, except for the parts in [`masks`].
 
 mod masks;
-mod script;
 pub mod wire;
 
 use std::io::Write;
@@ -14,9 +13,10 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use bench::process::loopback;
+use testkit::etcd::SHARED_SCRIPT;
+use testkit::etcd::script::{self, Invocation};
 
 use super::harness::{SingleNode, balsa, etcd_tools};
-use script::Invocation;
 
 /// How many differences a failed test prints.
 const MAX_SHOWN: usize = 30;
@@ -31,7 +31,7 @@ struct Outcome {
 
 #[tokio::test]
 async fn etcdctl_prints_the_same_with_balsa_as_with_etcd() {
-    let invocations = script::read(include_str!("table.txt"));
+    let invocations = script::read(SHARED_SCRIPT);
     let tools = etcd_tools();
     let endpoint = format!("{}:2379", loopback());
     let etcd_outputs = run_all(&tools.join("etcd"), &endpoint, &invocations).await;

@@ -6,6 +6,7 @@
 //! [`Record`] of its writes. [`TestCluster::verify`] checks that every node has all
 //! acknowledged writes.
 
+pub mod certificates;
 mod cluster;
 mod link;
 mod load;
@@ -24,10 +25,11 @@ pub use cluster::TestCluster;
 pub use link::Link;
 pub use load::Load;
 pub use network::Network;
-pub use programs::{balsa, etcd_tools, library, previous_balsa};
+pub use programs::{balsa, library, previous_balsa};
 pub use record::Record;
 pub use resources::{lower_priority, memory, peak_memory, raise_open_files};
 pub use single::SingleNode;
+pub use testkit::etcd::tools as etcd_tools;
 pub use watches::{FIRST_REVISION, Watches, WatchingClient, connect};
 
 /// The longest time for one step of a test. It only ends tests that hang; no test measures

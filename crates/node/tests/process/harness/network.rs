@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fs, io};
 
+use testkit::Random;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use super::TestCluster;
 use super::link::{self, Link, Links};
-use crate::random::Random;
 
 /// The seed of the random damage.
 const SEED: u64 = 17;

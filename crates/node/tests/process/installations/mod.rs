@@ -63,7 +63,7 @@ async fn a_member_that_installs_a_snapshot_counts_for_the_quorum() {
 
 /// The same when the installation takes half a minute.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute; run by `make proofs`"]
+#[ignore = "takes a minute; run by `make test-long`"]
 async fn a_member_that_installs_for_half_a_minute_counts_for_the_quorum() {
     kill_the_leader_during_an_installation(Duration::from_secs(15)).await;
 }

@@ -15,7 +15,7 @@ const REQUESTS: u32 = 40_000;
 const CONNECTIONS: u32 = 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes, and needs an idle machine; run by `make proofs`"]
+#[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
 async fn tls_costs_no_more_cpu_time_than_in_etcd() {
     let programs = [balsa(), etcd_tools().join("etcd")];
     // For each program, the averages without and with TLS.
@@ -56,7 +56,7 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
         let args = format!("{flags} --conns=20 --clients=200 {load} --total={REQUESTS}");
         let (mut benchmark, before) = (Command::new(etcd_tools().join("benchmark")), cpu());
         let output = benchmark.current_dir(cluster.directory()).args(args.split(' ')).output();
-        let output = output.expect("`make proofs` has built etcd's benchmark");
+        let output = output.expect("`make test-long` has built etcd's benchmark");
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && !report.contains("Error distribution"), "{report}");
         (cpu() - before) / REQUESTS

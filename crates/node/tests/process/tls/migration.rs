@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use super::certificates::Ca;
 use super::is_answered;
+use crate::harness::certificates::Ca;
 use crate::harness::{Load, STEP_TIMEOUT, TestCluster, etcd_tools};
 
 /// The number of writes after each step.

@@ -2,7 +2,6 @@
 //!
 //! Most connections are made by `curl`, which has another implementation of TLS.
 
-pub mod certificates;
 mod cost;
 mod migration;
 
@@ -18,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
-use certificates::{Ca, SOURCE, expire, for_servers};
+use crate::harness::certificates::{Ca, SOURCE, expire, for_servers};
 
 /// Whether `curl` gets an answer. `cert` is the name of its certificate, or empty.
 fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {

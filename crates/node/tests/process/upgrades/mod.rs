@@ -55,7 +55,7 @@ async fn a_cluster_under_load_is_upgraded_and_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds the previous version, which takes as long as a first build; run by `make proofs`"]
+#[ignore = "builds the previous version, which takes as long as a first build; run by `make test-long`"]
 async fn a_cluster_of_the_previous_program_is_upgraded_and_taken_back() {
     upgrade_and_take_back(Release { program: previous_balsa(), flags: Vec::new() }).await;
 }

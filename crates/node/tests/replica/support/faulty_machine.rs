@@ -2,8 +2,7 @@
 
 use raft_core::{Entry, EntryKind, Index, SnapshotMeta};
 use raft_storage::{SnapshotJob, SnapshotSource, StateMachine, StorageError};
-
-use crate::journal::{Journal, Reply, command};
+use testkit::journal::{Journal, Reply, command};
 
 /// The text at which it fails.
 pub const FAIL: &str = "fail";

@@ -16,9 +16,9 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
+use testkit::journal::{Journal, Reply, SPACES, command};
 use tokio::task::JoinHandle;
 
-use crate::journal::{Journal, Reply, SPACES, command};
 use faulty_log::{FaultyLog, LogFaults};
 use faulty_machine::FaultyMachine;
 

@@ -14,11 +14,11 @@ use raft_driver::fetch_worker::FetchWorker;
 use raft_driver::queues::{FetchInbox, FetchItem, Output};
 use raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
 use raft_storage::{Chunk, LogWrite, SnapshotStore, StateMachine};
+use testkit::Random;
+use testkit::journal::Journal;
 
 use crate::support::disks::{self, Disks};
 use crate::support::entry;
-use crate::support::journal::Journal;
-use crate::support::random::Random;
 
 const SENDER: NodeId = NodeId(1);
 const RECEIVER: NodeId = NodeId(2);

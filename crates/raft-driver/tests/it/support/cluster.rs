@@ -8,10 +8,10 @@ use raft_driver::queues::Notice;
 use raft_driver::request::{Answer, CallId, Done, RequestBody, RequestError};
 use raft_driver::{Driver, DriverConfig, Fatal, Worker};
 use raft_net::{Frame, TransportEvent};
+use testkit::Random;
+use testkit::journal::{self, Journal, Reply};
 
 use super::disks::Disks;
-use super::journal::{self, Journal, Reply};
-use super::random::Random;
 
 /// How long a frame travels.
 const DELAY: Duration = Duration::from_millis(1);

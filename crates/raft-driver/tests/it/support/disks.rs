@@ -11,8 +11,7 @@ use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{
     LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError,
 };
-
-use super::journal::{Journal, SPACES};
+use testkit::journal::{Journal, SPACES};
 
 /// The disks of one node.
 pub struct Disks {

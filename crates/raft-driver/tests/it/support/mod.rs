@@ -1,14 +1,11 @@
-//! Shared code of the driver tests: a state machine, disks that survive restarts, and clusters.
+//! Shared code of the driver tests: disks that survive restarts, and clusters.
 
 pub mod cluster;
 pub mod disks;
-pub mod journal;
-pub mod random;
 
 use raft_core::{Entry, EntryKind, Index, Term, Time};
 use raft_driver::{Driver, Worker};
-
-use self::journal::Journal;
+use testkit::journal::{self, Journal};
 
 /// An entry with a command.
 pub fn entry(term: u64, index: u64, text: &str) -> Entry {

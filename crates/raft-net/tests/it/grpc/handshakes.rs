@@ -1,0 +1,133 @@
+//! Rejected handshakes, and what both sides report.
+
+use proto::balsa::raft::v1 as wire;
+use raft_core::NodeId;
+use raft_net::grpc::{DialError, LostDataDirectory, Options, ask_about_lost_data_directory};
+use raft_net::{HandshakeError, Identity, PROTOCOL_VERSION, Peer, Transport, TransportEvent};
+use tokio::runtime::Runtime;
+
+use super::limits::{RawPeer, hello};
+use super::support::{CLUSTER, STREAMS_ONE_WAY, TestNode, heartbeat, identity, listen, until};
+
+/// The next rejected handshake: the peer, whether the peer rejected it, and why.
+fn rejection(node: &TestNode) -> (NodeId, bool, HandshakeError) {
+    node.wait_for("a rejection", |event| match event {
+        TransportEvent::Rejected { peer, by_peer, error } => Some((peer, by_peer, error)),
+        _ => None,
+    })
+}
+
+fn two_nodes(first: Identity, second: Identity) -> (TestNode, TestNode) {
+    let one = TestNode::start(listen(), first, Options::default());
+    let two = TestNode::start(listen(), second, Options::default());
+    (one, two)
+}
+
+#[test]
+fn a_node_of_another_cluster_is_rejected_and_both_sides_report_it() {
+    let stranger = Identity { cluster: 0xbad, ..identity(2, 102) };
+    let (one, two) = two_nodes(identity(1, 101), stranger);
+    one.knows(&[&two]);
+    let seen_by_two = HandshakeError::Cluster { expected: 0xbad, found: CLUSTER };
+    assert_eq!(rejection(&two), (NodeId(1), false, seen_by_two));
+    let seen_by_one = HandshakeError::Cluster { expected: CLUSTER, found: 0xbad };
+    assert_eq!(rejection(&one), (NodeId(2), true, seen_by_one));
+    assert!(seen_by_one.to_string().contains("cluster bad, this node to cluster c1"));
+    one.send(&two, heartbeat(1));
+    assert_eq!(one.counts_of(&two).frames_sent, 0);
+}
+
+#[test]
+fn a_node_at_another_members_address_is_rejected() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    one.transport.set_peers(vec![Peer { id: NodeId(3), ..two.as_peer() }]);
+    let error = HandshakeError::Receiver { expected: 2, found: 3 };
+    assert_eq!(rejection(&two), (NodeId(1), false, error));
+    assert_eq!(rejection(&one), (NodeId(3), true, error));
+}
+
+#[test]
+fn a_member_that_lost_its_data_directory_is_rejected_when_it_dials() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    two.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..one.as_peer() }]);
+    one.knows(&[&two]);
+    let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5001 };
+    // Node 2 rejects in both directions.
+    assert_eq!(rejection(&two), (NodeId(1), false, error));
+    assert_eq!(rejection(&one), (NodeId(2), true, error));
+}
+
+#[test]
+fn a_member_that_lost_its_data_directory_is_rejected_when_it_is_dialled() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
+    assert_eq!(rejection(&one), (NodeId(2), false, error));
+    one.transport.set_peers(vec![Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
+    one.wait_until_connected_to(&two);
+}
+
+/// The storage id is recorded while a process with another one is connected.
+#[test]
+fn a_connection_is_closed_when_another_storage_id_is_recorded_for_the_peer() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    one.knows(&[&two]);
+    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
+    assert_eq!(rejection(&one), (NodeId(2), false, error));
+    until("the lanes are closed", || one.counts_of(&two).streams_open == 0);
+}
+
+#[test]
+fn another_protocol_version_is_rejected_and_both_versions_are_reported() {
+    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let mut raw = RawPeer::dial(&node);
+    let newer = wire::Hello { protocol_version: 99, lane: 77, ..hello(2, 1) };
+    raw.send(wire::lane_request::Message::Hello(newer));
+    let reply = raw.reply().expect("the handshake is answered").expect("with a message");
+    let Some(wire::lane_reply::Message::Rejection(rejected)) = reply.message else {
+        panic!("not rejected: {reply:?}");
+    };
+    assert_eq!(rejected.reason(), wire::rejection::Reason::ProtocolVersion);
+    assert_eq!((rejected.expected, rejected.found), (u64::from(PROTOCOL_VERSION), 99));
+    let error = HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 99 };
+    assert_eq!(rejection(&node), (NodeId(2), false, error));
+}
+
+#[test]
+fn a_member_reports_the_lost_data_directory_of_another_one() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    let runtime = Runtime::new().expect("a runtime can be built");
+    let options = Options::default();
+    let ask = |new_member: Identity, peer| {
+        runtime.block_on(ask_about_lost_data_directory(
+            &new_member,
+            &options,
+            peer,
+            &[one.address.into()],
+        ))
+    };
+    let incarnation = one.identity.incarnation;
+    assert_eq!(
+        ask(identity(2, 202), NodeId(1)),
+        Ok(LostDataDirectory { incarnation, storage_id: Some(0xf01d), is_removed: false })
+    );
+    let never_started = LostDataDirectory { incarnation, storage_id: None, is_removed: false };
+    assert_eq!(ask(identity(3, 203), NodeId(1)), Ok(never_started));
+
+    let error = HandshakeError::Receiver { expected: 9, found: 1 };
+    let rejected = DialError::Rejected { by_peer: false, error };
+    assert_eq!(ask(identity(3, 203), NodeId(9)), Err(rejected));
+    let stranger = Identity { cluster: 0xbad, ..identity(3, 203) };
+    let rejected = ask(stranger, NodeId(1)).expect_err("another cluster").to_string();
+    assert!(rejected.contains("cluster bad") && rejected.contains("cluster c1"), "{rejected}");
+
+    let address = one.address;
+    one.kill();
+    until("the port is free", || std::net::TcpListener::bind(address).is_ok());
+    let addresses = [address.into()];
+    let unanswered = ask_about_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
+    assert_eq!(runtime.block_on(unanswered), Err(DialError::ConnectionRefused));
+}

@@ -1,0 +1,245 @@
+//! Processes that end, restart, or only seem to have ended.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use raft_core::Incarnation;
+use raft_net::grpc::Options;
+use raft_net::{Peer, Transport, TransportEvent};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
+
+use super::support::{
+    STREAMS_BOTH_WAYS, STREAMS_ONE_WAY, TestNode, append, appended, heartbeat, identity, listen,
+    pair, until,
+};
+
+/// The end is reported once, after everything that the process sent.
+#[test]
+fn the_end_of_a_killed_process_is_reported_after_its_last_message() {
+    let (one, two) = pair(&Options::default());
+    for index in 1..=500 {
+        two.send(&one, append(index, 1000));
+    }
+    until("the frames left", || two.counts_of(&one).frames_sent == 500);
+    let (peer, incarnation) = (two.id(), two.identity.incarnation);
+    let killed = Instant::now();
+    two.kill();
+
+    let mut messages = 0;
+    loop {
+        let event = one.wait_for("an event", Some);
+        match event {
+            TransportEvent::Frame { .. } => messages += 1,
+            TransportEvent::PeerGone { peer: gone, incarnation: ended } => {
+                assert_eq!((gone, ended), (peer, incarnation));
+                break;
+            }
+            _ => {}
+        }
+    }
+    println!("gone after {:?} and {messages} messages", killed.elapsed());
+    let counts = one.transport.counts()[&peer];
+    assert_eq!((counts.processes_gone, counts.streams_open), (1, 0));
+    let later = one.events_so_far();
+    assert!(!later.iter().any(|event| matches!(event, TransportEvent::Frame { .. })), "{later:?}");
+}
+
+#[test]
+fn a_restarted_peer_is_connected_again_and_the_end_of_its_old_process_is_reported() {
+    let (one, two) = pair(&Options::default());
+    one.send(&two, append(1, 10));
+    assert_eq!(appended(&two.wait_for_message()), 1);
+    let address = two.address;
+    two.kill();
+    until("the port is free", || std::net::TcpListener::bind(address).is_ok());
+    let listener = std::net::TcpListener::bind(address).expect("the port is free");
+    let two = TestNode::start(listener, identity(2, 202), Options::default());
+    two.knows(&[&one]);
+    assert_eq!(one.wait_until_gone(two.id()), Incarnation(102));
+    until("the lanes are open again", || one.counts_of(&two).streams_open == STREAMS_BOTH_WAYS);
+    one.send(&two, heartbeat(9));
+    one.send(&two, append(2, 10));
+    let mut received = [two.wait_for_message(), two.wait_for_message()];
+    received.sort();
+    assert_eq!(received, [append(2, 10), heartbeat(9)]);
+}
+
+#[test]
+fn a_broken_stream_is_reported_as_an_unreachable_peer() {
+    let (one, two) = pair(&Options::default());
+    let peer = two.id();
+    two.kill();
+    one.wait_for("a broken stream", |event| {
+        (event == TransportEvent::PeerUnreachable(peer)).then_some(())
+    });
+}
+
+/// A proxy between two nodes. Its connections can be closed while both nodes run.
+struct TestProxy {
+    address: SocketAddr,
+    runtime: Runtime,
+    state: Arc<Mutex<ProxyState>>,
+}
+
+struct ProxyState {
+    target: SocketAddr,
+    /// Whether the end of one side's connection is passed on to the other side.
+    forwards_close: bool,
+    open: Vec<tokio::task::AbortHandle>,
+}
+
+impl TestProxy {
+    fn to(target: SocketAddr, listener: std::net::TcpListener) -> TestProxy {
+        let runtime = Runtime::new().expect("a runtime can be built");
+        let address = listener.local_addr().expect("the listener is bound");
+        listener.set_nonblocking(true).expect("a socket can be set so");
+        let state =
+            Arc::new(Mutex::new(ProxyState { target, forwards_close: true, open: Vec::new() }));
+        let shared = Arc::clone(&state);
+        runtime.spawn(async move {
+            let listener = TcpListener::from_std(listener).expect("the listener is good");
+            while let Ok((near, _)) = listener.accept().await {
+                let (target, forwards_close) = {
+                    let state = shared.lock().expect("no thread panicked");
+                    (state.target, state.forwards_close)
+                };
+                let task = tokio::spawn(relay(near, target, forwards_close));
+                shared.lock().expect("no thread panicked").open.push(task.abort_handle());
+            }
+        });
+        TestProxy { address, runtime, state }
+    }
+
+    fn set(&self, change: impl FnOnce(&mut ProxyState)) {
+        change(&mut self.state.lock().expect("no thread panicked"));
+    }
+
+    /// Closes all connections. New ones are possible immediately.
+    fn cut(&self) {
+        self.set(|state| state.open.drain(..).for_each(|task| task.abort()));
+    }
+
+    /// The node as a peer that is reached through this proxy.
+    fn peer_behind(&self, node: &TestNode) -> Peer {
+        Peer { addresses: vec![self.address.into()], ..node.as_peer() }
+    }
+}
+
+/// Connects to `target`, and copies all data between this connection and `near`. See
+/// [`ProxyState::forwards_close`].
+async fn relay(mut near: TcpStream, target: SocketAddr, forwards_close: bool) -> io::Result<()> {
+    let mut far = TcpStream::connect(target).await?;
+    if forwards_close {
+        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
+        return Ok(());
+    }
+    let (mut near_read, mut near_write) = near.split();
+    let (mut far_read, mut far_write) = far.split();
+    let there = tokio::io::copy(&mut near_read, &mut far_write);
+    let back = async {
+        let copied = tokio::io::copy(&mut far_read, &mut near_write).await;
+        std::future::pending::<()>().await;
+        copied
+    };
+    let there = async {
+        let copied = there.await;
+        std::future::pending::<()>().await;
+        copied
+    };
+    tokio::try_join!(there, back).map(|_| ())
+}
+
+/// Both processes run: a new connection reaches the same incarnation, so none has ended.
+#[test]
+fn closed_connections_are_not_reported_as_the_end_of_a_process() {
+    let one = TestNode::start(listen(), identity(1, 101), Options::default());
+    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let proxy = TestProxy::to(two.address, listen());
+    one.transport.set_peers(vec![proxy.peer_behind(&two)]);
+    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    for round in 1..=20 {
+        proxy.cut();
+        let peer = two.id();
+        one.wait_for("a broken stream", |event| {
+            assert!(!matches!(event, TransportEvent::PeerGone { .. }), "{event:?}");
+            (event == TransportEvent::PeerUnreachable(peer)).then_some(())
+        });
+        until("the lanes are open again", || {
+            one.counts_of(&two).lanes_opened == STREAMS_ONE_WAY * (1 + round)
+                && one.counts_of(&two).streams_open == STREAMS_ONE_WAY
+        });
+    }
+    one.send(&two, heartbeat(3));
+    assert_eq!(two.wait_for_message(), heartbeat(3));
+    let events = one.events_so_far();
+    assert!(
+        !events.iter().any(|event| matches!(event, TransportEvent::PeerGone { .. })),
+        "{events:?}"
+    );
+    proxy.runtime.shutdown_background();
+}
+
+/// The process was replaced, and the connections to the old one still look open. This happens when
+/// a whole machine restarts. A probe detects it.
+#[test]
+fn a_probe_finds_that_a_process_was_replaced_behind_an_open_connection() {
+    let one = TestNode::start(listen(), identity(1, 101), Options::default());
+    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let proxy = TestProxy::to(two.address, listen());
+    proxy.set(|state| state.forwards_close = false);
+    one.transport.set_peers(vec![proxy.peer_behind(&two)]);
+    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    two.kill();
+    let two = TestNode::start(listen(), identity(2, 202), Options::default());
+    proxy.set(|state| state.target = two.address);
+    assert_eq!(one.counts_of(&two).streams_open, STREAMS_ONE_WAY, "the lanes still look open");
+
+    one.transport.probe(two.id());
+    assert_eq!(one.wait_until_gone(two.id()), Incarnation(102));
+    until("the lanes lead to the new process", || {
+        one.counts_of(&two).streams_open == STREAMS_ONE_WAY
+    });
+    one.send(&two, heartbeat(4));
+    assert_eq!(two.wait_for_message(), heartbeat(4));
+    proxy.runtime.shutdown_background();
+}
+
+#[test]
+fn a_probe_of_a_running_process_changes_nothing() {
+    let (one, two) = pair(&Options::default());
+    one.events_so_far();
+    for _ in 0..10 {
+        one.transport.probe(two.id());
+    }
+    one.send(&two, heartbeat(1));
+    assert_eq!(two.wait_for_message(), heartbeat(1));
+    two.send(&one, heartbeat(2));
+    assert_eq!(one.wait_for_message(), heartbeat(2));
+    assert_eq!(one.counts_of(&two).streams_open, STREAMS_BOTH_WAYS);
+    assert_eq!(one.counts_of(&two).processes_gone, 0);
+}
+
+#[test]
+fn all_other_nodes_report_the_end_of_a_process() {
+    let mut nodes: Vec<_> = (1..=4)
+        .map(|node| TestNode::start(listen(), identity(node, 100 + node), Options::default()))
+        .collect();
+    let all: Vec<&TestNode> = nodes.iter().collect();
+    for node in &all {
+        node.knows(&all);
+    }
+    let connected =
+        |one: &TestNode, two: &TestNode| one.counts_of(two).streams_open == STREAMS_BOTH_WAYS;
+    until("all are connected", || {
+        all.iter().all(|one| all.iter().all(|two| one.id() == two.id() || connected(one, two)))
+    });
+    let last = nodes.pop().expect("there are four");
+    let (peer, incarnation) = (last.id(), last.identity.incarnation);
+    last.kill();
+    for node in &nodes {
+        assert_eq!(node.wait_until_gone(peer), incarnation);
+    }
+}

@@ -1,0 +1,169 @@
+//! A peer that accepts all connections. It reads the connection for appends, the bulk lane, only
+//! when the test allows it.
+
+use std::net::TcpListener;
+use std::sync::Mutex;
+use std::sync::mpsc::{Receiver, Sender, channel};
+
+use proto::balsa::raft::v1 as wire;
+use proto::balsa::raft::v1::peer_server::{self, PeerServer};
+use raft_net::{Identity, Lane, PROTOCOL_VERSION, Peer};
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::support::MAX_WAIT;
+
+/// The peer's process.
+pub struct SlowPeer {
+    peer: Peer,
+    reads_bulk: watch::Sender<bool>,
+    frames: Receiver<(Lane, u64)>,
+    // Dropped last, with all connections.
+    _runtime: Runtime,
+}
+
+impl SlowPeer {
+    pub fn start(listener: TcpListener, identity: Identity, window_bytes: u32) -> SlowPeer {
+        let runtime = Runtime::new().expect("a runtime can be built");
+        let address = listener.local_addr().expect("the listener is bound");
+        let (reads_bulk, may_read_bulk) = watch::channel(false);
+        let (frame_sender, frames) = channel();
+        let service = Service { identity, may_read_bulk, frame_sender: Mutex::new(frame_sender) };
+        let entered = runtime.enter();
+        listener.set_nonblocking(true).expect("a socket can be set so");
+        let listener = tokio::net::TcpListener::from_std(listener).expect("the listener is good");
+        let server = Server::builder()
+            .initial_stream_window_size(window_bytes)
+            .initial_connection_window_size(window_bytes)
+            .add_service(PeerServer::new(service))
+            .serve_with_incoming(TcpIncoming::from(listener));
+        runtime.spawn(server);
+        let (id, name) = (identity.node, String::new());
+        let peer = Peer { id, name, addresses: vec![address.into()], storage_id: None };
+        drop(entered);
+        SlowPeer { peer, reads_bulk, frames, _runtime: runtime }
+    }
+
+    pub fn as_peer(&self) -> Peer {
+        self.peer.clone()
+    }
+
+    pub fn read_bulk(&self) {
+        self.reads_bulk.send_replace(true);
+    }
+
+    /// The lane of the next frame, and its heartbeat's round or its append's index.
+    pub fn next_frame(&self) -> (Lane, u64) {
+        self.frames.recv_timeout(MAX_WAIT).expect("a frame comes")
+    }
+}
+
+struct Service {
+    identity: Identity,
+    may_read_bulk: watch::Receiver<bool>,
+    frame_sender: Mutex<Sender<(Lane, u64)>>,
+}
+
+#[tonic::async_trait]
+impl peer_server::Peer for Service {
+    type OpenLaneStream = ReceiverStream<Result<wire::LaneReply, Status>>;
+
+    async fn open_lane(
+        &self,
+        request: Request<Streaming<wire::LaneRequest>>,
+    ) -> Result<Response<Self::OpenLaneStream>, Status> {
+        let mut requests = request.into_inner();
+        let lane = match requests.message().await?.and_then(|first| first.message) {
+            Some(wire::lane_request::Message::Hello(hello)) => match hello.lane() {
+                wire::Lane::Urgent => Lane::Urgent,
+                wire::Lane::Bulk => Lane::Bulk,
+                other => panic!("lane {other:?} is not expected"),
+            },
+            other => panic!("no hello: {other:?}"),
+        };
+        let (replies, stream) = tokio::sync::mpsc::channel(1);
+        let welcome = wire::Welcome {
+            protocol_version: PROTOCOL_VERSION,
+            format_version: 0,
+            cluster: self.identity.cluster,
+            sender: self.identity.node.0,
+            incarnation: self.identity.incarnation.0,
+            storage_id: self.identity.storage_id,
+        };
+        let message = Some(wire::lane_reply::Message::Welcome(welcome));
+        replies.try_send(Ok(wire::LaneReply { message })).expect("the channel has room");
+        let mut may_read_bulk = self.may_read_bulk.clone();
+        let frame_sender = self.frame_sender.lock().expect("no thread panicked").clone();
+        tokio::spawn(async move {
+            if lane == Lane::Bulk && may_read_bulk.wait_for(|may_read| *may_read).await.is_err() {
+                return;
+            }
+            while let Ok(Some(request)) = requests.message().await {
+                // The test may have ended.
+                let _ = frame_sender.send((lane, round_or_index(request)));
+            }
+            drop(replies);
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn inquire(
+        &self,
+        _request: Request<wire::InquireRequest>,
+    ) -> Result<Response<wire::InquireReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn status(
+        &self,
+        _request: Request<wire::StatusRequest>,
+    ) -> Result<Response<wire::StatusReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn members(
+        &self,
+        _request: Request<wire::MembersRequest>,
+    ) -> Result<Response<wire::MembersReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn change_members(
+        &self,
+        _request: Request<wire::ChangeMembersRequest>,
+    ) -> Result<Response<wire::ChangeMembersReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn hash(
+        &self,
+        _request: Request<wire::HashRequest>,
+    ) -> Result<Response<wire::HashReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn leases(
+        &self,
+        _request: Request<wire::LeasesRequest>,
+    ) -> Result<Response<wire::LeasesReply>, Status> {
+        Err(Status::unimplemented("not used in tests"))
+    }
+}
+
+/// The round of a heartbeat, or the index of an append.
+fn round_or_index(request: wire::LaneRequest) -> u64 {
+    use wire::raft_message::Body;
+    let Some(wire::lane_request::Message::Frame(frame)) = request.message else {
+        panic!("no frame");
+    };
+    let Some(wire::frame::Body::Raft(message)) = frame.body else { panic!("no message") };
+    match message.body {
+        Some(Body::Heartbeat(heartbeat)) => heartbeat.round,
+        Some(Body::Append(append)) => append.entries[0].index,
+        other => panic!("not expected: {other:?}"),
+    }
+}

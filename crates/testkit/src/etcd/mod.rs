@@ -1,0 +1,23 @@
+//! The etcd that Balsa is compared with. `crates/testkit/etcd/go.mod` pins its version.
+
+pub mod script;
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crate::binaries::build_with_script;
+
+/// `etcdctl` commands that exercise both the server and the client, in the format of [`script`].
+/// The node's tests run them against etcd and Balsa; kvctl's tests run them with both clients.
+pub const SHARED_SCRIPT: &str = include_str!("table.txt");
+
+/// The directory that contains `etcd`, `etcdctl` and `etcdutl`. The first call builds them if
+/// necessary, which needs Go and the network.
+///
+/// # Panics
+///
+/// If the build fails.
+pub fn tools() -> &'static Path {
+    static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+    DIRECTORY.get_or_init(|| build_with_script("etcd"))
+}

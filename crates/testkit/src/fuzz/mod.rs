@@ -1,0 +1,26 @@
+//! The fuzz targets. Each target is a function that gets the bytes of the fuzzer, and panics if a
+//! property does not hold.
+//!
+//! | target | what it makes from the bytes |
+//! |---|---|
+//! | [`frames::frames`] | a frame between nodes |
+//! | [`frames::memberships`] | a membership in an entry |
+//! | [`log::log`] | the files of a log: arbitrary, with valid frames, or damaged |
+//! | [`snapshots::snapshots`] | the chunks of a snapshot, and damage to the received snapshot |
+//! | [`commands::commands`] | commands in the log |
+//! | [`commands::snapshot_installations`], run as `installations` | the state in a snapshot |
+//! | [`commands::backups`] | damage to a backup; etcd's write-ahead log |
+//! | [`requests::requests`] | a client's request |
+//! | [`tokens::tokens`] | a JSON Web Token, its claims, and its keys |
+//!
+//! `fuzz/` has the libFuzzer entry points. `tests/fuzz` runs the same functions on the stable
+//! toolchain.
+
+pub mod commands;
+pub mod frames;
+mod input;
+pub mod log;
+pub mod memory;
+pub mod requests;
+pub mod snapshots;
+pub mod tokens;

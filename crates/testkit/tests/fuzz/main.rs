@@ -1,0 +1,71 @@
+//! Replays the corpus of every fuzz target, followed by mutated and random inputs.
+
+mod replay;
+
+use proto::sealed::StreamChecksum;
+use raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
+use testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
+
+#[test]
+fn any_bytes_are_a_valid_frame_or_rejected() {
+    replay::run("frames", 5000, frames::frames);
+}
+
+#[test]
+fn any_bytes_are_a_valid_membership_or_rejected() {
+    replay::run("memberships", 5000, frames::memberships);
+}
+
+#[test]
+fn a_log_opens_any_files_or_returns_an_error() {
+    replay::run("log", 3000, log::log);
+}
+
+#[test]
+fn any_chunks_are_a_complete_snapshot_or_rejected() {
+    replay::run("snapshots", 3000, snapshots::snapshots);
+}
+
+#[test]
+fn replicas_apply_any_command_equally() {
+    replay::run("commands", 1000, commands::commands);
+}
+
+#[test]
+fn any_state_is_installed_or_rejected() {
+    replay::run("installations", 1000, commands::snapshot_installations);
+}
+
+#[test]
+fn any_request_is_rejected_or_is_the_same_after_decoding() {
+    replay::run("requests", 5000, requests::requests);
+}
+
+#[test]
+fn any_backup_is_imported_or_rejected() {
+    replay::run("backups", 2000, commands::backups);
+}
+
+#[test]
+fn no_bytes_are_a_valid_token() {
+    replay::run("tokens", 2000, tokens::tokens);
+}
+
+/// An entry needs far more memory than the two bytes in which it can be sent.
+#[test]
+fn a_frame_full_of_empty_entries_uses_no_more_memory_than_its_length() {
+    // The tags of the protobuf fields: a frame (0x12) with an append (0x22), which has an empty
+    // position (0x0a) and empty entries (0x12).
+    let field = |tag: u8, content: &[u8]| {
+        let mut field = vec![tag];
+        prost::encode_length_delimiter(content.len(), &mut field).expect("a vector has room");
+        field.extend_from_slice(content);
+        field
+    };
+    let (prev, entries) = (vec![0x0a, 0], [0x12, 0].repeat(MAX_FRAME_BYTES / 2 - 16));
+    let frame = field(0x12, &field(0x22, &[prev, entries].concat()));
+    let sealed = [&StreamChecksum::default().next(&frame).to_le_bytes()[..], &frame].concat();
+    let decoded = memory::bounded(sealed.len(), 1, || codec::decode(&sealed));
+    let what = "an append's entries";
+    assert!(matches!(decoded, Err(DecodeError::TooLarge { what: found, .. }) if found == what));
+}

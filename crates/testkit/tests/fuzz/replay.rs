@@ -1,0 +1,65 @@
+//! Runs a fuzz target without a fuzzer, so that the stable toolchain is enough. The inputs are
+//! those of the corpus, damaged ones, and random bytes.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::{FileFailurePersistence, TestError, TestRunner};
+
+/// The maximum length of a random input, in bytes.
+const MAX_RANDOM_BYTES: usize = 2000;
+
+/// Runs a target on its whole corpus, and then on `cases` damaged or random inputs. An input that
+/// fails is shrunk and printed, and its seed is stored in `tests/fuzz.regressions`.
+///
+/// # Panics
+///
+/// If the target panics or has no corpus.
+pub fn run(target: &str, cases: u32, run: impl Fn(&[u8])) {
+    let corpus = corpus(target);
+    for input in &corpus {
+        run(input);
+    }
+    let regressions = FileFailurePersistence::Direct("tests/fuzz.regressions");
+    let mut config = ProptestConfig::with_cases(cases);
+    config.failure_persistence = Some(Box::new(regressions));
+    let tested = TestRunner::new(config).run(&inputs(corpus), |input| {
+        run(&input);
+        Ok(())
+    });
+    if let Err(TestError::Fail(why, input)) = tested {
+        panic!("{target} fails on {}: {why}", input.escape_ascii());
+    }
+    assert!(tested.is_ok(), "{target}: {tested:?}");
+}
+
+/// The inputs that the fuzzer has stored for a target.
+fn corpus(target: &str) -> Vec<Vec<u8>> {
+    let directory = testkit::repository::root().join("fuzz/corpus").join(target);
+    let listed = std::fs::read_dir(&directory);
+    let listed = listed.unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+    let mut paths: Vec<_> = listed.map(|entry| entry.expect("it is listed").path()).collect();
+    paths.sort();
+    assert!(!paths.is_empty(), "{} is empty", directory.display());
+    paths.iter().map(|path| std::fs::read(path).expect("it can be read")).collect()
+}
+
+/// Three of four inputs come from the corpus, with up to seven changed bytes and sometimes without
+/// their end. The others are random bytes.
+fn inputs(corpus: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+    let edits = vec((any::<Index>(), any::<u8>()), 0..8);
+    let damaged = (prop::sample::select(corpus), edits, any::<Index>(), any::<bool>());
+    let damaged = damaged.prop_map(|(mut input, edits, cut, cuts)| {
+        if !input.is_empty() {
+            for (index, byte) in edits {
+                let position = index.index(input.len());
+                input[position] = byte;
+            }
+            if cuts {
+                input.truncate(cut.index(input.len()));
+            }
+        }
+        input
+    });
+    prop_oneof![1 => vec(any::<u8>(), 0..MAX_RANDOM_BYTES), 3 => damaged]
+}

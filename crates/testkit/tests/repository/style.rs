@@ -1,0 +1,117 @@
+//! Tests of rules for the source: forbidden words, and a report of long files.
+
+use testkit::repository::{self, Source};
+
+/// Words that are forbidden in the code of some directories. Comments may use them.
+struct Ban {
+    directories: &'static [&'static str],
+    /// Subdirectories without this rule.
+    but: &'static [&'static str],
+    words: &'static [&'static str],
+    why: &'static str,
+}
+
+const BANS: &[Ban] = &[
+    Ban {
+        directories: &["crates/raft-core/src/", "crates/raft-driver/src/"],
+        but: &[],
+        words: &["async fn", "std::thread", "tokio", "tracing::", "println!"],
+        why: "the protocol and the driver have no threads and no I/O",
+    },
+    Ban {
+        directories: &[
+            "crates/raft-core/src/",
+            "crates/raft-driver/src/",
+            "crates/kv-statemachine/src/",
+            "crates/sim/src/",
+        ],
+        but: &[],
+        words: &["HashMap", "HashSet", "Instant::now", "SystemTime", "rand::", "thread_rng"],
+        why: "the same input must give the same output, byte for byte",
+    },
+    Ban {
+        directories: &[
+            "crates/raft-core/",
+            "crates/raft-storage/",
+            "crates/kv-statemachine/",
+            "crates/node/src/",
+            "crates/sim/",
+        ],
+        but: &["crates/kv-statemachine/src/codec/", "crates/node/src/api/"],
+        words: &["prost::", "proto::"],
+        why: "generated types stop at the codecs",
+    },
+    Ban {
+        directories: &["crates/", "proto/"],
+        but: &["crates/testkit/tests/repository/"],
+        words: &["dbg!(", "todo!(", "unimplemented!(", "unsafe {"],
+        why: "unfinished or unsafe code is not allowed",
+    },
+];
+
+/// Long files are not forbidden. Developers should check whether they have more than one topic.
+#[test]
+fn report_the_longest_files() {
+    let mut lengths: Vec<(usize, String)> = repository::rust()
+        .into_iter()
+        .filter(|source| !source.path.contains("/tests/generated/"))
+        .map(|source| (source.text.lines().count(), source.path))
+        .collect();
+    lengths.sort_unstable_by(|one, other| other.cmp(one));
+    println!("the longest files, in lines:");
+    for (lines, path) in lengths.iter().take(10) {
+        println!("  {lines:5} {path}");
+    }
+}
+
+#[test]
+fn banned_words_do_not_occur() {
+    let sources = repository::rust();
+    let found: Vec<String> = sources.iter().flat_map(|source| banned_words(source, BANS)).collect();
+    assert!(found.is_empty(), "\n  {}", found.join("\n  "));
+}
+
+#[test]
+fn a_banned_word_is_reported_with_its_place() {
+    let bans =
+        [Ban { directories: &["core/"], but: &["core/codec/"], words: &["tokio"], why: "pure" }];
+    let text = "// tokio is not used\nlet a = 1; // nor tokio here\nuse tokio::spawn;\n";
+    let source = |path: &str| Source { path: path.to_owned(), text: text.to_owned() };
+    assert_eq!(banned_words(&source("core/a.rs"), &bans), ["core/a.rs:3 says `tokio`: pure"]);
+    assert_eq!(banned_words(&source("core/codec/a.rs"), &bans), Vec::<String>::new());
+    assert_eq!(banned_words(&source("other/a.rs"), &bans), Vec::<String>::new());
+    let longer = Source { path: "core/a.rs".into(), text: "use mytokio::spawn;\n".into() };
+    assert_eq!(banned_words(&longer, &bans), Vec::<String>::new(), "a longer word is another");
+    let in_a_text = Source { path: "core/a.rs".into(), text: "a(\"http://b\", tokio)".into() };
+    assert_eq!(banned_words(&in_a_text, &bans).len(), 1, "a // within a string is no comment");
+}
+
+fn banned_words(source: &Source, bans: &[Ban]) -> Vec<String> {
+    let lies_in = |directories: &[&str]| {
+        directories.iter().any(|directory| source.path.starts_with(directory))
+    };
+    let mut found = Vec::new();
+    for ban in bans.iter().filter(|ban| lies_in(ban.directories) && !lies_in(ban.but)) {
+        for (number, line) in source.text.lines().enumerate() {
+            let code = without_comment(line);
+            for word in ban.words.iter().filter(|word| has_word(code, word)) {
+                found.push(format!("{}:{} says `{word}`: {}", source.path, number + 1, ban.why));
+            }
+        }
+    }
+    found
+}
+
+/// Whether the code has the word, and not only as the end of a longer word.
+fn has_word(code: &str, word: &str) -> bool {
+    let is_part = |letter: char| letter.is_alphanumeric() || letter == '_';
+    code.match_indices(word).any(|(at, _)| !code[..at].ends_with(is_part))
+}
+
+/// Returns a line without its comment. Two slashes after an odd number of quotes count as part
+/// of a string.
+fn without_comment(line: &str) -> &str {
+    line.match_indices("//")
+        .find(|(at, _)| line[..*at].matches('"').count().is_multiple_of(2))
+        .map_or(line, |(at, _)| &line[..at])
+}
