@@ -8,10 +8,10 @@
 mod child;
 mod cluster;
 
-use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, mem};
 
 use thiserror::Error;
 
@@ -85,21 +85,44 @@ pub enum ProcessError {
     },
 }
 
-/// The number of addresses of a process before they repeat.
-const ADDRESSES_PER_PROCESS: u32 = 64;
+/// The number of `/24` blocks in `127.128.0.0/9`, from which [`loopback`] takes its addresses.
+const BLOCKS: u32 = 1 << 15;
 
-/// A loopback address that no other caller in this process has, and no other process whose id
-/// differs in the low 16 bits. With its own address, each cluster can use the same ports.
+/// The UDP port that a process binds on the first address of a block, to reserve the block.
+const RESERVATION_PORT: u16 = 2379;
+
+/// Returns a loopback address that no other caller gets, in this process or in any other that is
+/// running. With its own address, each cluster can use the same ports.
+///
+/// # Panics
+///
+/// If all 32,768 blocks of addresses are reserved.
 pub fn loopback() -> Ipv4Addr {
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    nth_address(std::process::id(), TAKEN.fetch_add(1, Ordering::Relaxed))
+    static UNUSED: Mutex<Vec<Ipv4Addr>> = Mutex::new(Vec::new());
+    let mut unused = UNUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    if unused.is_empty() {
+        let (addresses, reservation) = reserve_block();
+        // The reservation lasts until the process exits.
+        mem::forget(reservation);
+        *unused = addresses;
+    }
+    unused.pop().expect("a block has 254 addresses")
 }
 
-/// The `n`-th address of the process.
-fn nth_address(process: u32, n: u32) -> Ipv4Addr {
-    let [_, _, high, low] = process.to_be_bytes();
-    let [_, _, _, second] = (128 + n % ADDRESSES_PER_PROCESS).to_be_bytes();
-    Ipv4Addr::new(127, second, high, low)
+/// Finds a free block. Returns its addresses and the socket that reserves them.
+fn reserve_block() -> (Vec<Ipv4Addr>, Option<UdpSocket>) {
+    // Starting from the process id avoids the blocks of processes that have just exited.
+    let first = std::process::id() % BLOCKS;
+    for block in (first..BLOCKS).chain(0..first) {
+        let [_, _, high, low] = block.to_be_bytes();
+        let address = |host| Ipv4Addr::new(127, 128 + high, low, host);
+        match UdpSocket::bind((address(1), RESERVATION_PORT)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            // Any other error is reported by whatever listens on the address.
+            bound => return ((1..=254).map(address).collect(), bound.ok()),
+        }
+    }
+    panic!("all blocks of loopback addresses are reserved");
 }
 
 /// The user and system time of all threads of a process since its start, including ended threads,
@@ -134,12 +157,10 @@ mod tests {
 
     #[test]
     fn addresses_of_processes_and_callers_differ() {
-        assert_eq!(nth_address(0x1234, 0), Ipv4Addr::new(127, 128, 0x12, 0x34));
-        assert_ne!(nth_address(1, 0), nth_address(2, 0));
-        assert_ne!(nth_address(1, 0), nth_address(1, 1));
-        assert_eq!(nth_address(1, 0), nth_address(1, ADDRESSES_PER_PROCESS));
-        assert_ne!(loopback(), loopback());
-        assert!(loopback().is_loopback());
+        let (of_another_process, _reservation) = reserve_block();
+        let own: std::collections::BTreeSet<_> = (0..1000).map(|_| loopback()).collect();
+        assert_eq!(own.len(), 1000);
+        assert!(own.iter().all(|ip| ip.is_loopback() && !of_another_process.contains(ip)));
     }
 
     #[test]

@@ -6,11 +6,12 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::Signal;
 
 use super::process::{Running, balsa, run};
-use super::support::{TIMEOUT, get, own_ip, put, until};
+use super::support::{TIMEOUT, get, put, until};
 
 #[test]
 fn versions_are_reported() {
@@ -138,7 +139,7 @@ async fn the_log_has_a_console_format_several_outputs_and_a_level() {
 #[tokio::test]
 async fn a_port_in_use_is_reported() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let taken = TcpListener::bind((ip, 2379)).expect("the address is this test's alone");
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -202,7 +203,7 @@ async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         Running::start(command, &home, ip)
     };
-    let (first, second) = (own_ip(), own_ip());
+    let (first, second) = (loopback(), loopback());
     let alone = format!("n1=http://{first}:2380");
     let mut waiting = start("n2", second, &format!("{alone},n2=http://{second}:2380"));
     until("it waits", async || waiting.listens().await).await;
@@ -216,7 +217,7 @@ async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
 #[tokio::test]
 async fn settings_are_read_from_the_environment_and_a_file() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let urls = format!(
         "listen-client-urls: http://{ip}:2379\nadvertise-client-urls: http://{ip}:2379\n\
          listen-peer-urls: http://{ip}:2380\nname: filed\n"
@@ -236,7 +237,7 @@ async fn systemd_is_notified() {
     let path = directory.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("the path is free");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a time above 0");
-    let ip = own_ip();
+    let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
     command
@@ -258,7 +259,7 @@ async fn systemd_is_notified() {
 #[tokio::test]
 async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
     command
@@ -275,7 +276,7 @@ async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
 #[tokio::test]
 async fn a_leader_that_stops_transfers_its_leadership() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ips = [own_ip(), own_ip(), own_ip()];
+    let ips = [loopback(), loopback(), loopback()];
     let members: Vec<String> =
         ips.iter().zip(1..).map(|(ip, number)| format!("n{number}=http://{ip}:2380")).collect();
     let members = members.join(",");
@@ -321,7 +322,7 @@ async fn a_leader_that_stops_transfers_its_leadership() {
 #[tokio::test]
 async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = Command::new("sh");
     // With SIGXFSZ ignored, a write beyond the limit of the file size returns an error.
@@ -344,7 +345,7 @@ async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
 #[tokio::test]
 async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let members = format!("a={peer},b=http://{ip}:2381,c=http://{ip}:2382");
     let mut command = balsa();

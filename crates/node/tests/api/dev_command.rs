@@ -5,16 +5,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Stdio;
 
+use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::process::{Running, balsa, run};
-use super::support::{get, own_ip, put, until};
+use super::support::{get, put, until};
 
 #[tokio::test]
 async fn three_nodes_serve_until_the_command_ends() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes", "3", "--host", &ip.to_string()]).stdout(Stdio::piped());
     let mut cluster = Running::start(command, directory.path(), ip);
@@ -51,7 +52,7 @@ async fn three_nodes_serve_until_the_command_ends() {
 #[tokio::test]
 async fn the_children_do_not_outlive_a_command_that_is_killed() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::null());
     let mut cluster = Running::start(command, directory.path(), ip);
@@ -63,7 +64,7 @@ async fn the_children_do_not_outlive_a_command_that_is_killed() {
 #[tokio::test]
 async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let home = directory.path().join("balsa-dev");
     std::fs::create_dir(&home).expect("a directory");
     // The directory looks as if a cluster had run there before.
@@ -83,7 +84,7 @@ async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
 #[tokio::test]
 async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::piped());
     let mut cluster = Running::start(command, directory.path(), ip);
@@ -104,7 +105,7 @@ async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
 #[tokio::test]
 async fn a_port_of_another_process_is_reported() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let taken = std::net::TcpListener::bind((ip, 2380)).expect("the address is this test's alone");
     let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
@@ -117,7 +118,7 @@ async fn a_port_of_another_process_is_reported() {
 #[tokio::test]
 async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let first_home = directory.path().join("first");
     std::fs::create_dir(&first_home).expect("a directory");
     let data = directory.path().join("data").display().to_string();
@@ -140,7 +141,7 @@ async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
 #[tokio::test]
 async fn other_addresses_than_at_the_first_start_are_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let mut first = dev(directory.path(), ip, &["--nodes=1"]);
     until("it serves", async || first.listens().await).await;
     first.stop().await;
@@ -153,7 +154,7 @@ async fn other_addresses_than_at_the_first_start_are_rejected() {
 #[tokio::test]
 async fn a_command_that_was_killed_can_be_repeated_at_once() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let mut first = dev(directory.path(), ip, &["--nodes=3"]);
     until("it serves", async || ready_lines(directory.path()) == 3).await;
     first.child().kill().expect("it runs");

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
+use bench::process::loopback;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
-use super::support::{own_ip, send_http, until};
+use super::support::{send_http, until};
 
 /// A command that starts the binary, without the `ETCD_` variables of this process.
 pub fn balsa() -> Command {
@@ -43,7 +44,7 @@ pub struct Running {
 impl Running {
     /// Starts a single node with its data in `directory`.
     pub fn node(directory: &Path, flags: &[&str]) -> Running {
-        let ip = own_ip();
+        let ip = loopback();
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
         let mut command = balsa();
         command

@@ -3,11 +3,12 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use serde_json::Value;
 
 use super::process::{Running, balsa};
-use super::support::{own_ip, put};
+use super::support::put;
 
 /// Starts a node. The flags say under which URL its peers reach it.
 fn node(directory: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
@@ -29,7 +30,7 @@ fn lines(log: &str, message: &str) -> Vec<Value> {
 #[tokio::test]
 async fn flags_that_the_data_directory_overrules_are_reported() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let peer = format!("http://{ip}:2380");
     let first_flags = ["--initial-advertise-peer-urls", &peer];
     let message = "a flag is ignored: the data directory says otherwise";
@@ -76,7 +77,7 @@ async fn flags_that_the_data_directory_overrules_are_reported() {
 #[tokio::test]
 async fn the_line_node_opened_describes_the_node_and_its_data() {
     let directory = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let flags = ["--initial-advertise-peer-urls", &peer];
     let mut first = node(directory.path(), ip, &flags);

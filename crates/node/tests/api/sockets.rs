@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
 use super::process::{Running, balsa};
-use super::support::{get, own_ip, put};
+use super::support::{get, put};
 
 async fn kv(url: &str) -> KvClient<Channel> {
     let endpoint = Endpoint::from_shared(url.to_owned()).expect("it is a URL");
@@ -27,7 +28,7 @@ fn serves_at(node: &Running) -> Vec<String> {
 #[tokio::test]
 async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
     let home = tempfile::tempdir().expect("a directory");
-    let ip = own_ip();
+    let ip = loopback();
     let any = format!("http://{ip}:0");
     let mut command = balsa();
     command
@@ -61,7 +62,7 @@ async fn members_reach_each_other_at_unix_sockets() {
     let url = |number: i32| format!("unix://{}/n{number}.sock", home.path().display());
     let members: Vec<String> = (1..=3).map(|number| format!("n{number}={}", url(number))).collect();
     let start = |number: i32| {
-        let ip = own_ip();
+        let ip = loopback();
         let directory = home.path().join(format!("home{number}"));
         std::fs::create_dir(&directory).expect("a directory");
         let client = format!("http://{ip}:2379");
@@ -89,7 +90,7 @@ async fn members_reach_each_other_at_unix_sockets() {
 async fn a_host_name_and_its_address_count_as_the_same_url() {
     let home = tempfile::tempdir().expect("a directory");
     let start = |directory: &Path, port: u16| {
-        let ip = own_ip();
+        let ip = loopback();
         let client = format!("http://{ip}:2379");
         let mut command = balsa();
         command

@@ -1,12 +1,12 @@
 //! Shared code of the API tests: a node with an API server in this process, and requests.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use balsa::api::{Listeners, Metrics, Options, Server};
 use balsa::{Client, ClientLimits, Node, NodeBuilder};
+use bench::process::loopback;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
 use tempfile::TempDir;
@@ -19,13 +19,6 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
-/// A loopback address that no other test uses.
-pub fn own_ip() -> Ipv4Addr {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    Ipv4Addr::new(127, 64 + high % 64, low, NEXT.fetch_add(1, Ordering::Relaxed))
-}
 
 /// Waits until the condition is true.
 pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
@@ -89,7 +82,7 @@ impl TestServer {
 
     /// One node of a cluster with this number of members.
     async fn one_of(members: usize, timeout: Duration, options: Options) -> TestServer {
-        let ip = own_ip();
+        let ip = loopback();
         let directory = tempfile::tempdir().expect("a directory");
         let metrics = Arc::new(Metrics::new(options.extensive_metrics));
         let mut builder = Node::builder()

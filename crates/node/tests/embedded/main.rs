@@ -8,7 +8,7 @@ mod replicated;
 mod single;
 mod space;
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The longest time that a test waits for something.
@@ -16,10 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An unused loopback address.
 fn free_address() -> SocketAddr {
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let ip = Ipv4Addr::new(127, 77, high, low.max(1));
-    let listener = TcpListener::bind((ip, 0)).expect("a loopback address can be bound");
-    listener.local_addr().expect("a bound socket has an address")
+    (bench::process::loopback(), 2380).into()
 }
 
 /// Waits until the condition is true.

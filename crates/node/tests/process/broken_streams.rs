@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::PutRequest;
 use testkit::Random;
 
-use super::harness::{CALL_TIMEOUT, Load, Network, STEP_TIMEOUT, TestCluster};
+use super::harness::{CALL_TIMEOUT, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The number of values in the snapshot, and their size. They cannot be compressed.
 const VALUES: usize = 256;
@@ -25,6 +25,7 @@ const INSTALLED: &str = "balsa_snapshots_installed_total";
 /// Chunks that arrived before the connection broke must not be sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_transfer_continues_after_a_broken_connection() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &["--snapshot-count", "1000"]).await;
     let mut network = Network::between(&mut cluster).await;
     let leader = cluster.wait_leader().await;

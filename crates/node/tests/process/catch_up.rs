@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::broken_streams::write_large_values;
-use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster};
+use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 use super::installations::{INSTALLED, PausedInstallation};
 
 /// How often all members take a snapshot, in entries.
@@ -46,6 +46,7 @@ async fn a_member_catches_up_under_five_thousand_writes_a_second() {
 }
 
 async fn catch_up(transfer: Step, installation: Step) {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
     let network = Network::between(&mut cluster).await;
     let leader = cluster.wait_leader().await;

@@ -1,7 +1,7 @@
 //! Tests of members that find each other by SRV records, or through a discovery service.
 //!
-//! The tests of SRV records run a name server. Each program gets a mount namespace in which
-//! `/etc/resolv.conf` names that server, so these tests must run as root.
+//! The tests of SRV records run in a network namespace, so that their name server can bind port 53.
+//! Each process gets a mount namespace in which `/etc/resolv.conf` names that server.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -17,9 +17,10 @@ use proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::backups::succeed;
 use super::harness::certificates::SOURCE;
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
+use super::harness::{
+    CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools, namespaces,
+};
 
 /// The domain of the name server. All hosts in it have the address of the cluster.
 const DOMAIN: &str = "balsa.test";
@@ -31,8 +32,14 @@ const SRV: u16 = 33;
 /// The name server answers with SERVFAIL for a name whose record has this port.
 const FAILS: u16 = 0;
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_them() {
+    if namespaces::rerun_in_network_namespace(
+        "discovery::members_found_and_join_a_cluster_by_srv_records_and_restart_without_them",
+    ) {
+        return;
+    }
     let flags = ["--initial-cluster=", "--discovery-srv", DOMAIN, "--discovery-srv-name=x"];
     let mut cluster = TestCluster::unstarted(3, &flags, &[]);
     let dns = NameServer::start(&cluster).await;
@@ -78,8 +85,13 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     expect_one_cluster(&mut cluster, 4).await;
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn kvctl_finds_its_endpoints_by_srv_records() {
+    if namespaces::rerun_in_network_namespace("discovery::kvctl_finds_its_endpoints_by_srv_records")
+    {
+        return;
+    }
     let cluster = TestCluster::start(1, &[]).await;
     let dns = NameServer::start(&cluster).await;
     let kvctl = testkit::binaries::kvctl();
@@ -134,6 +146,7 @@ async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
     expect_one_cluster(&mut cluster, 3).await;
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     let endpoint = format!("{}:2379", loopback());
@@ -143,7 +156,10 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     let _service = SingleNode::start(&etcd_tools().join("etcd"), &endpoint).await;
     put_size(&endpoint, "1").await;
     let etcdctl = format!("etcdctl --endpoints {endpoint}");
-    succeed(cluster.directory(), &format!("{etcdctl} user add root:pw; {etcdctl} auth enable"));
+    crate::backups::succeed(
+        cluster.directory(),
+        &format!("{etcdctl} user add root:pw; {etcdctl} auth enable"),
+    );
 
     cluster.add_flags(0, "--discovery-password=wrong");
     expect_rejection(&mut cluster, 0, "the login is rejected");
@@ -156,8 +172,14 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     expect_rejection(&mut cluster, 0, "has founded a cluster with this token before");
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_mutual_tls_find_each_other_by_srv_records() {
+    if namespaces::rerun_in_network_namespace(
+        "discovery::members_with_mutual_tls_find_each_other_by_srv_records",
+    ) {
+        return;
+    }
     let mut cluster = TestCluster::unstarted(3, &[], &[]);
     let dns = NameServer::start(&cluster).await;
     let ca = cluster.use_mutual_tls();
@@ -252,7 +274,7 @@ impl NameServer {
     async fn start(cluster: &TestCluster) -> NameServer {
         let ip: Ipv4Addr = cluster.ip().parse().expect("an address");
         let socket = UdpSocket::bind((ip, 53)).await;
-        let socket = socket.expect("this test listens on port 53, and must run as root");
+        let socket = socket.expect("bind port 53 in the test's network namespace");
         let resolv_conf = cluster.directory().join("resolv.conf");
         fs::write(&resolv_conf, format!("nameserver {ip}\n")).expect("a file");
         let records: Arc<Mutex<Vec<Record>>> = Arc::default();
@@ -284,8 +306,8 @@ impl NameServer {
     /// The arguments with which `unshare` runs a program that uses this server.
     fn unshare_args(&self, program: &Path) -> Vec<OsString> {
         let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
-        let words = ["--mount", "sh", "-c", script].map(OsString::from);
-        words.into_iter().chain([self.resolv_conf.clone().into(), program.into()]).collect()
+        let args = vec![self.resolv_conf.clone().into(), program.into()];
+        [namespaces::unshare_mounts(script), args].concat()
     }
 }
 

@@ -8,7 +8,7 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tokio::task::JoinSet;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The number of keys in each large read.
 const MANY_KEYS: usize = 1_000_000;
@@ -25,6 +25,7 @@ const READING_LASTS: Duration = Duration::from_secs(30);
 /// Writes that arrive during a sync must share the next one.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_writes_share_a_sync() {
+    let _alone = run_alone();
     const SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.wait_leader().await;
@@ -70,6 +71,7 @@ async fn followers_serve_linearizable_reads_from_their_own_store() {
 /// may fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_reads_cause_no_election_and_no_failed_write() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     write_keys(&cluster, leader).await;

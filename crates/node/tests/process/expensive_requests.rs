@@ -17,7 +17,7 @@ use proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, peak_memory};
+use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, peak_memory, run_alone};
 
 /// The size of one value in bytes.
 const VALUE_BYTES: usize = 1 << 20;
@@ -60,6 +60,7 @@ async fn expensive_small_requests_use_limited_memory_with_many_small_keys() {
 /// Sends all expensive requests. No node may exceed the memory limit, also not in a start after
 /// a crash.
 async fn send_expensive_requests(small_keys: usize) {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::durability::preload_sync_hooks;
-use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster};
+use super::harness::{FULL_SUITE, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// How many leaders are killed in one test, and how many are stopped in another.
-const KILLS: usize = 50;
-const STOPS: usize = 10;
+const KILLS: usize = if FULL_SUITE { 50 } else { 10 };
+const STOPS: usize = if FULL_SUITE { 10 } else { 3 };
 
 /// How many leaders are paused, and how many are cut off.
 const PAUSES_AND_CUTS: usize = 3;
@@ -35,6 +35,7 @@ async fn three_nodes_accept_writes_soon_after_the_leader_is_killed() {
     kill_leaders(3).await;
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn five_nodes_accept_writes_soon_after_the_leader_is_killed() {
     kill_leaders(5).await;
@@ -42,6 +43,7 @@ async fn five_nodes_accept_writes_soon_after_the_leader_is_killed() {
 
 /// Kills the current leader repeatedly. Every second one restarts immediately, the others later.
 async fn kill_leaders(nodes: usize) {
+    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(nodes, &[]).await;
     let mut gaps = Vec::new();
     for kill in 0..KILLS {
@@ -75,6 +77,7 @@ async fn kill_leaders(nodes: usize) {
 /// A leader that gets SIGTERM must transfer its leadership before it stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_hardly_pause_when_the_leader_stops() {
+    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(3, &[]).await;
     let mut gaps = Vec::new();
     for _ in 0..STOPS {
@@ -99,8 +102,10 @@ async fn writes_hardly_pause_when_the_leader_stops() {
 }
 
 /// The leader is paused, or cut off from the network. Its connections stay open.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
+    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let mut gaps = Vec::new();
@@ -130,6 +135,7 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
 
 /// A follower cannot connect to the leader, but the leader still reaches the follower. There
 /// must be no election.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -157,6 +163,7 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 /// The disk of the leader hangs. Another node must become the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
+    let _alone = run_alone();
     let hanging = TempDir::with_prefix("balsa-hanging-").expect("a temporary directory");
     let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;

@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, memory, raise_open_files};
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, memory, run_alone};
 
 /// The number of idle connections, and how many are opened at the same time.
 const IDLE_CONNECTIONS: usize = 10_000;
@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// the node must free their resources.
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
-    raise_open_files();
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let (pid, endpoint) = (cluster.pids()[leader], cluster.endpoints()[leader].clone());
@@ -87,6 +87,7 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
 /// point, and still serve other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_never_reads_its_answers_is_rejected() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let (pid, endpoint) = (cluster.pids()[leader], cluster.endpoints()[leader].clone());

@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, Watches, connect};
+use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, Watches, connect, run_alone};
 
 /// The election timeout. A new leader adds it to the TTL of each lease.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,6 +92,7 @@ async fn a_hundred_thousand_leases_survive_five_leaders() {
 /// Keeps many leases alive while leaders are lost. Each time, one more lease is granted and not
 /// renewed. Only these may expire, and they must expire in time.
 async fn replace_leaders(plan: &Plan) {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.wait_leader().await;
     let began = Instant::now();

@@ -17,10 +17,10 @@ use proto::etcdserverpb::{PutRequest, RangeRequest};
 use sim::linearizability::{self, Action, Operation};
 use tokio::task::JoinSet;
 
-use super::harness::{Network, TestCluster};
+use super::harness::{FULL_SUITE, Network, TestCluster};
 
 /// How long the clients write and read.
-const TEST_LASTS: Duration = Duration::from_secs(60);
+const TEST_LASTS: Duration = Duration::from_secs(if FULL_SUITE { 60 } else { 10 });
 
 const CLIENTS: u64 = 8;
 const KEYS: u64 = 4;

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::harness::{
     CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, Watches, WatchingClient, balsa, connect, etcd_tools,
-    memory,
+    memory, run_alone,
 };
 
 /// The number of watches. Each has its own prefix.
@@ -61,6 +61,7 @@ async fn ten_thousand_watches_hardly_delay_writes() {
 /// Writes for some time without watches and then with them, in several rounds. Checks all events.
 /// Returns the p99 of the writes without watches, and of those with them.
 async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Duration; 2] {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let (endpoint, pid) = (&cluster.endpoints()[leader], cluster.pids()[leader]);
@@ -224,6 +225,7 @@ async fn a_member_with_ten_thousand_watches_stops_within_a_second() {
 /// Stops a member with many watches. Within the limit it must end, and each client must get an error
 /// that makes it continue at another member.
 async fn stop_with_watches(limit: Duration) {
+    let _alone = run_alone();
     for streams in STREAMS {
         let mut cluster = TestCluster::start(3, &[]).await;
         let leader = cluster.wait_leader().await;
@@ -258,6 +260,7 @@ async fn a_watch_of_all_keys_adds_little_cpu_time() {
 
 /// Returns the added part of the CPU time.
 async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
+    let _alone = run_alone();
     // Many short rounds, so that snapshots and changes of the machine's speed hit both sides alike.
     const ROUNDS: usize = 60;
     let mut cluster = TestCluster::start_on(program, 3, &[]).await;

@@ -10,7 +10,7 @@ use raft_net::grpc::{Options, ask_about_lost_data_directory};
 use raft_net::{Identity, PeerAddress};
 use tonic::{Code, Status};
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The longest time without an acknowledged write while members change.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
@@ -19,6 +19,7 @@ const LONGEST_GAP: Duration = Duration::from_millis(500);
 /// new member starts as a learner, and the leader is removed, too.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_are_replaced_under_load() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let mut members = vec![0, 1, 2];
     let load = Load::start("replaced", &cluster.endpoints(), 8);

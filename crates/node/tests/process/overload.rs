@@ -16,7 +16,7 @@ use proto::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
 
 use super::harness::{
-    CALL_TIMEOUT, Link, Network, TestCluster, lower_priority, peak_memory, raise_open_files,
+    CALL_TIMEOUT, Link, Network, TestCluster, lower_priority, peak_memory, run_alone,
 };
 
 /// The number of clients for the best throughput, and for an overload. Each client has its own
@@ -114,7 +114,7 @@ async fn excess_requests_are_rejected_at_once_for_two_minutes() {
 /// Overloads a cluster. The leader and the throughput must stay, memory must be limited, and
 /// rejections must be fast.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
-    raise_open_files();
+    let _alone = run_alone();
     let mut failures = Vec::new();
     while failures.len() < ATTEMPTS {
         match overload_once(bottleneck, duration).await {

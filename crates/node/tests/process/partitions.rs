@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::Code;
 
-use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster};
+use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The maximum time until a node rejects a request that it cannot serve: etcd's request timeout
 /// plus an election timeout.
@@ -17,8 +17,10 @@ const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 /// The leader and one follower are separated from the other three nodes. They must serve
 /// serializable reads and reject all requests that need a majority. When the partition has healed,
 /// all nodes must have the same data within seconds.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_serves_only_serializable_reads() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(5, &[]).await;
     let network = Network::between(&mut cluster).await;
     let leader = cluster.wait_leader().await;

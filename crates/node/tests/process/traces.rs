@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, connect};
+use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, connect, run_alone};
 
 /// The span of the client, which the node's span must have as its parent.
 const CLIENT_SPAN: u64 = 0xc1;
@@ -82,8 +82,10 @@ async fn a_write_is_one_trace_over_three_members() {
 
 /// Only steps on the member that the client calls count, and not the span of the whole call. The
 /// rest of the latency is spent in the client and between the two, which the member cannot see.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_a_write_cover_the_latency_of_its_client() {
+    let _alone = run_alone();
     let collector = Collector::start(free_address());
     let mut cluster =
         TestCluster::start(3, &collector.flags().each_ref().map(String::as_str)).await;
@@ -139,6 +141,7 @@ async fn a_missing_collector_fails_no_write() {
 }
 
 /// The collector sends the headers of its answer, but no body. The export must time out.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_whose_answer_never_ends_is_given_up() {
     let address = free_address();

@@ -23,11 +23,12 @@ use tonic::transport::Channel;
 
 use super::harness::{
     CALL_TIMEOUT, FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches,
-    WatchingClient, balsa, connect, etcd_tools, memory,
+    WatchingClient, balsa, connect, etcd_tools, memory, run_alone,
 };
 
 /// Random writes, compactions, leases and watches get the same answers and events from both
 /// programs.
+#[cfg(feature = "rocksdb")]
 #[tokio::test]
 async fn watches_return_the_same_events_as_those_of_etcd() {
     let endpoint = format!("{}:2379", loopback());
@@ -351,8 +352,10 @@ async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i6
 }
 
 /// Events of 300 MB are written while a client reads none of them. Then it gets them all.
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_does_not_read_costs_little_memory() {
+    let _alone = run_alone();
     const WRITES: i64 = 300;
     let mut cluster = TestCluster::start(1, &[]).await;
     let endpoint = cluster.endpoints()[0].clone();

@@ -25,6 +25,7 @@ fn shell(directory: &Path, command: &str) -> String {
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_rejects_callers_without_a_valid_token() {
     let mut cluster = unstarted(&balsa(), 1, "");
@@ -226,6 +227,7 @@ async fn forged_jwts_are_rejected() {
     }
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
     for (method, make_key, public) in [
@@ -255,6 +257,7 @@ async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
     }
 }
 
+#[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_is_a_user_only_for_grpc_and_only_with_the_flag() {
     for (flags, own, other) in

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use super::{Caller, start_with_users, unstarted};
-use crate::harness::{balsa, etcd_tools};
+use crate::harness::{balsa, etcd_tools, run_alone};
 
 /// Sends a request a hundred times at once.
 fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
@@ -34,6 +34,7 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute, and needs an idle machine; run by `make test-long`"]
 async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
+    let _alone = run_alone();
     for program in [etcd_tools().join("etcd"), balsa()] {
         let mut cluster = unstarted(&program, 1, "--bcrypt-cost=10");
         let anonymous = start_with_users(&mut cluster).await;

@@ -2,6 +2,7 @@
 //!
 //! Requests are written as `Method {fields}`, with the fields in YAML.
 
+#[cfg(feature = "rocksdb")]
 mod against_etcd;
 mod attacks;
 mod logins;

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tonic::Status;
 
-use super::harness::{Load, STEP_TIMEOUT, TestCluster, WatchingClient, connect, library};
+use super::harness::{
+    Load, STEP_TIMEOUT, TestCluster, WatchingClient, connect, library, run_alone,
+};
 use super::leases::{LeaseClients, attach, count_keys, grant};
 
 const HOUR: i64 = 3600;
@@ -59,6 +61,7 @@ async fn clocks_that_jump_often_change_nothing() {
 /// each event once, and leases must end in time, if they are not renewed. Then the leader is killed,
 /// and another one must be elected as fast as with the right time.
 async fn change_clocks(jumps: &[[i64; 3]]) {
+    let _alone = run_alone();
     let directory = TempDir::with_prefix("balsa-clocks-").expect("a temporary directory");
     let preload = library("tests/process/clocks/clocks.c").into_os_string();
     let mut cluster = TestCluster::unstarted(3, &[], &[("LD_PRELOAD", preload)]);

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use bench::process::{Process, Spec};
 
-use super::super::harness::{Load, Record, STEP_TIMEOUT, TestCluster};
+use crate::harness::{Load, Record, STEP_TIMEOUT, TestCluster, namespaces};
 
 /// The advice in the error for a damaged directory.
 const SOLUTION: &str =
@@ -178,12 +178,10 @@ async fn a_directory_that_cannot_be_written_is_rejected() {
         "mount --bind '{0}' '{0}' && mount -o remount,bind,ro '{0}' && exec \"$@\"",
         directory.display()
     );
-    let mut args: Vec<_> = ["--mount", "sh", "-c", &script, "sh"].map(Into::into).to_vec();
+    let mut args = namespaces::unshare_mounts(&script);
+    args.push("sh".into());
     args.push(spec.program.clone().into_os_string());
     args.extend(spec.args.clone());
-    let can_mount = Command::new("unshare").args(["--mount", "true"]).status();
-    let can_mount = can_mount.expect("unshare is there, of util-linux").success();
-    assert!(can_mount, "this test mounts a read-only directory, and must run as root");
     let log = cluster.directory().join("reading.log");
     let mut read_only = Process::new(Spec {
         name: "reading".to_owned(),

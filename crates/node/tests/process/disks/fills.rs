@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
-use crate::harness::{CALL_TIMEOUT, TestCluster};
+use crate::harness::{CALL_TIMEOUT, TestCluster, run_alone};
 
 /// The size of each disk.
 const DISK_BYTES: u64 = 300 << 20;
@@ -46,6 +46,7 @@ async fn no_member_ends_when_its_disk_is_filled_ten_times() {
 /// Fills the disks until puts are rejected. All members must still run, and must accept puts
 /// again after a deletion and a compaction.
 async fn fill_and_delete(fills: u64) {
+    let _alone = run_alone();
     let mut cluster = TestCluster::unstarted(3, &[], &[]);
     let disks: Vec<_> =
         (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, DISK_BYTES)).collect();

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tonic::Code;
 
 use super::durability::preload_sync_hooks;
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use super::harness::{CALL_TIMEOUT, Load, POLL_INTERVAL, STEP_TIMEOUT, TestCluster};
 use small::SmallDisk;
 
 /// The exit code of a node whose disk failed.
@@ -89,7 +89,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     disks[full].fill_leaving(0);
     while disks[full].has("ballast") {
         assert!(began.elapsed() < STEP_TIMEOUT, "the node does not delete its ballast file");
-        tokio::task::yield_now().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Fill the space of the ballast file, too. Deletions are still accepted and make the log
     // grow.
@@ -172,7 +172,7 @@ async fn until_alarms_are(cluster: &TestCluster, node: usize, wanted: &[(u64, i3
             began.elapsed() < STEP_TIMEOUT,
             "node {node} still returns {alarms:?}, not {wanted:?}"
         );
-        tokio::task::yield_now().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -195,6 +195,6 @@ pub async fn until_put_error_is(cluster: &TestCluster, node: usize, wanted: Opti
             began.elapsed() < STEP_TIMEOUT,
             "node {node} still returns {error:?}, not {wanted:?}"
         );
-        tokio::task::yield_now().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

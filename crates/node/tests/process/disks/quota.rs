@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
-use crate::harness::{CALL_TIMEOUT, Load, TestCluster};
+use crate::harness::{CALL_TIMEOUT, Load, POLL_INTERVAL, TestCluster};
 
 /// The quota of the state, in bytes.
 const QUOTA: u64 = 96 << 20;
@@ -123,7 +123,7 @@ async fn a_defragmentation_never_uses_more_space_than_before() {
         while disk.free() + (1 << 20) < before {
             let after = disk.free();
             assert!(began.elapsed() < RECLAIM_TIMEOUT, "{before} bytes were free, {after} are");
-            tokio::task::yield_now().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -138,7 +138,7 @@ async fn a_defragmentation_does_not_disturb_writes() {
     delete_and_compact(&mut connection).await;
     until_states_are_small(&cluster).await;
     while !connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed").is_empty() {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let load = Load::start("beside", &cluster.endpoints(), 8);
     load.wait_for_writes(500).await;
@@ -172,7 +172,7 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     // The last part of the log stays, so not all space becomes free.
     while disk.free() < before - SMALL_QUOTA / 2 * 3 {
         assert!(began.elapsed() < RECLAIM_TIMEOUT, "of {before} bytes {} are free", disk.free());
-        tokio::task::yield_now().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     until_put_error_is(&cluster, 0, None).await;
 }
@@ -186,7 +186,7 @@ async fn until_states_are_small(cluster: &TestCluster) {
                 began.elapsed() < RECLAIM_TIMEOUT,
                 "node {node} does not free the deleted values"
             );
-            tokio::task::yield_now().await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

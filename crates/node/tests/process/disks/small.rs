@@ -13,7 +13,7 @@ use std::time::Instant;
 use bench::process::{Process, Spec};
 use raft_storage::files::DiskSpace;
 
-use super::super::harness::{STEP_TIMEOUT, TestCluster};
+use crate::harness::{POLL_INTERVAL, STEP_TIMEOUT, TestCluster, namespaces};
 
 /// The size of the disk in bytes.
 const DISK_BYTES: u64 = 128 << 20;
@@ -49,27 +49,25 @@ impl SmallDisk {
         let mut helper = Process::new(Spec {
             name: format!("the helper of the disk of n{}", node + 1),
             program: "unshare".into(),
-            args: ["--mount", "sh", "-c", &mount].map(Into::into).to_vec(),
+            args: namespaces::unshare_mounts(&mount),
             env: Vec::new(),
             log: cluster.directory().join(format!("disk{}.log", node + 1)),
         });
         helper.start().expect("unshare is there, of util-linux");
         let began = Instant::now();
         while !helper.log_end().contains("mounted") {
-            helper.check().unwrap_or_else(|error| {
-                panic!("this test mounts small file systems, and must run as root: {error}")
-            });
+            helper.check().expect("mount a tmpfs");
             assert!(began.elapsed() < STEP_TIMEOUT, "nothing was mounted: {}", helper.log_end());
-            std::thread::yield_now();
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let pid = helper.pid().expect("the helper runs").to_string();
+        let pid = helper.pid().expect("the helper runs");
         let spec = cluster.process(node).spec_mut();
-        let mut args: Vec<_> = ["--mount", "--target", &pid, "--"].map(Into::into).to_vec();
+        let mut args = namespaces::enter_mounts_of(pid);
         args.push(spec.program.as_os_str().to_owned());
         args.append(&mut spec.args);
         spec.args = args;
         spec.program = "nsenter".into();
-        let root = Path::new("/proc").join(pid).join("root");
+        let root = Path::new("/proc").join(pid.to_string()).join("root");
         let directory =
             root.join(directory.strip_prefix("/").expect("the directory's path is absolute"));
         SmallDisk { helper, directory }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::PutRequest;
 use tempfile::TempDir;
 
-use super::harness::{CALL_TIMEOUT, Load, Record, TestCluster, library};
+use super::harness::{CALL_TIMEOUT, Load, Record, TestCluster, library, run_alone};
 use journal::{Loss, lose_power};
 
 /// The additional time of each sync.
@@ -75,6 +75,7 @@ async fn without_syncs_a_power_loss_is_noticed() {
 
 /// Writes to the leader of three nodes, one value after the other. Returns the times, sorted.
 async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
+    let _alone = run_alone();
     let delay = SYNC_DELAY.as_millis().to_string();
     let env = [preload_sync_hooks(), ("SYNC_DELAY_MS", delay.into())];
     let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;

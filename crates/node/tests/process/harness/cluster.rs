@@ -4,26 +4,21 @@ use std::ffi::OsString;
 use std::fs;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bench::process::{Cluster, Options, ProcessError};
 use tempfile::TempDir;
 
+use super::schedule::{Permit, run_shared};
 use super::{STEP_TIMEOUT, programs};
 
-/// Only one cluster runs at a time. Several clusters on few processors would be so slow that
-/// leaders lose their elections.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-
-/// A [`Cluster`] with a temporary directory. No other test of this process runs a cluster at the
-/// same time.
+/// A [`Cluster`] with a temporary directory. Creating one waits for the test's turn to run.
 ///
 /// The methods number the nodes from 0. The names of nodes, directories and logs have numbers from 1.
 pub struct TestCluster {
     cluster: Cluster,
     directory: TempDir,
     // Dropped last, so that the next cluster starts after this one is removed.
-    _guard: MutexGuard<'static, ()>,
+    _permit: Permit,
 }
 
 impl TestCluster {
@@ -59,8 +54,7 @@ impl TestCluster {
         args: &[&str],
         env: &[(&str, OsString)],
     ) -> Self {
-        // The lock is poisoned if an earlier test failed. That does not matter here.
-        let guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let permit = run_shared();
         let directory = TempDir::with_prefix("balsa-process-").expect("a temporary directory");
         let cluster = Cluster::new(&Options {
             program: program.to_owned(),
@@ -69,7 +63,7 @@ impl TestCluster {
             args: args.iter().map(|arg| (*arg).to_owned()).collect(),
             env: env.iter().map(|(name, value)| (name.into(), value.clone())).collect(),
         });
-        Self { cluster, directory, _guard: guard }
+        Self { cluster, directory, _permit: permit }
     }
 
     /// The directory with the data and the logs of the nodes.

@@ -10,16 +10,13 @@ use proto::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use super::{CALL_TIMEOUT, Record, STEP_TIMEOUT};
+use super::{CALL_TIMEOUT, POLL_INTERVAL, Record, STEP_TIMEOUT};
 
 /// The prefix of all keys that a load writes.
 pub const PREFIX: &str = "load/";
 
 /// How long a client waits after a failed write.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
-
-/// How often a waiting test checks the number of writes.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Clients that write to a cluster. Each client writes one key after the other; every write has
 /// its own key and value. A failed write is not repeated, and the client then uses the next

@@ -4,17 +4,19 @@
 //! dropped, it kills the processes and removes the directory; if the test failed, it first prints
 //! the ends of all logs. A [`Load`] writes to the cluster from many clients and returns a
 //! [`Record`] of its writes. [`TestCluster::verify`] checks that every node has all
-//! acknowledged writes.
+//! acknowledged writes. Tests run in parallel unless they call [`run_alone`].
 
 pub mod certificates;
 mod cluster;
 mod link;
 mod load;
 mod metrics;
+pub mod namespaces;
 pub mod network;
 mod programs;
 mod record;
 mod resources;
+mod schedule;
 mod single;
 mod verify;
 mod watches;
@@ -27,10 +29,18 @@ pub use load::Load;
 pub use network::Network;
 pub use programs::{balsa, library, previous_balsa};
 pub use record::Record;
-pub use resources::{lower_priority, memory, peak_memory, raise_open_files};
+pub use resources::{lower_priority, memory, peak_memory};
+pub use schedule::run_alone;
 pub use single::SingleNode;
 pub use testkit::etcd::tools as etcd_tools;
 pub use watches::{FIRST_REVISION, Watches, WatchingClient, connect};
+
+/// Whether this is the full test suite (`make test-all`). The quick suite (`cargo test`) runs some
+/// tests with fewer rounds.
+pub const FULL_SUITE: bool = cfg!(feature = "rocksdb");
+
+/// How often a waiting test checks its condition. Spinning would take a core from the nodes.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The longest time for one step of a test. It only ends tests that hang; no test measures
 /// speed with it.

@@ -8,6 +8,7 @@ use bench::process::{Process, ProcessError, Spec};
 use proto::etcdserverpb::RangeRequest;
 use tempfile::TempDir;
 
+use super::schedule::{Permit, run_shared};
 use super::{CALL_TIMEOUT, STEP_TIMEOUT};
 
 /// The interval of the checks whether a node has started.
@@ -19,11 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct SingleNode {
     process: Process,
     _directory: TempDir,
+    _permit: Permit,
 }
 
 impl SingleNode {
     /// Starts the node, and waits until it serves.
     pub async fn start(program: &Path, endpoint: &str) -> SingleNode {
+        let permit = run_shared();
         let directory = TempDir::with_prefix("balsa-single-").expect("a temporary directory");
         let mut process = process(program, endpoint, directory.path());
         process.start().expect("the node starts");
@@ -39,7 +42,7 @@ impl SingleNode {
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        SingleNode { process, _directory: directory }
+        SingleNode { process, _directory: directory, _permit: permit }
     }
 
     /// Checks that it still runs.

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, library};
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, library, run_alone};
 
 /// How often the others take a snapshot, in entries.
 const SNAPSHOT_COUNT: &str = "1000";
@@ -71,6 +71,7 @@ async fn a_member_that_installs_for_half_a_minute_counts_for_the_quorum() {
 /// Kills the leader after the first half of the installation. `half` is the length of each
 /// half.
 async fn kill_the_leader_during_an_installation(half: Duration) {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
     let leader = cluster.wait_leader().await;
     let installing = cluster.others(leader)[0];

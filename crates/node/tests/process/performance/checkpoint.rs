@@ -10,7 +10,7 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use tokio::task::JoinSet;
 
-use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
+use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The number of transactions that fill the store, with [`KEYS_AT_ONCE`] keys each.
 const FILLING_TXNS: u64 = 2_048;
@@ -48,6 +48,7 @@ const SNAPSHOTS_TAKEN: &str = "balsa_snapshots_taken_total";
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes 7 GB, and needs an idle machine; run by `make test-long`"]
 async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
     let leader = cluster.wait_leader().await;
     fill_store(&cluster, leader).await;

@@ -3,7 +3,7 @@
 use proto::etcdserverpb::RangeRequest;
 use tokio::task::JoinSet;
 
-use crate::harness::{CALL_TIMEOUT, TestCluster};
+use crate::harness::{CALL_TIMEOUT, TestCluster, run_alone};
 
 /// The number of reads.
 const READS: usize = 100;
@@ -24,6 +24,7 @@ const RANGES: &str = "etcd_mvcc_range_total";
 /// it still follows this leader, and the two are a majority. The leader must not read its store.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_reads_share_heartbeat_rounds() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];

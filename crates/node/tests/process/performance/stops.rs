@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Load, STEP_TIMEOUT, TestCluster};
+use crate::harness::{Load, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The longest time in which a leader must stop while clients write.
 const MAX_STOP: Duration = Duration::from_secs(3);
@@ -21,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// with code 0. Writes may pause for less than an election timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let load = Load::start("stopped", &cluster.endpoints(), 8);

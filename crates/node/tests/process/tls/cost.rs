@@ -7,7 +7,7 @@ use std::time::Duration;
 use bench::process::cpu_time;
 
 use super::{client_tls, connect};
-use crate::harness::{TestCluster, balsa, etcd_tools};
+use crate::harness::{TestCluster, balsa, etcd_tools, run_alone};
 
 const ROUNDS: u32 = 3;
 /// The number of requests, and of new connections, in one measurement.
@@ -17,6 +17,7 @@ const CONNECTIONS: u32 = 1_000;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
 async fn tls_costs_no_more_cpu_time_than_in_etcd() {
+    let _alone = run_alone();
     let programs = [balsa(), etcd_tools().join("etcd")];
     // For each program, the averages without and with TLS.
     let mut costs = [[[Duration::ZERO; 3]; 2]; 2];

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use self::proxy::Proxy;
 use crate::harness::network::move_peer_port;
-use crate::harness::{CALL_TIMEOUT, TestCluster};
+use crate::harness::{CALL_TIMEOUT, TestCluster, run_alone};
 
 /// The delay from one node to another.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
@@ -27,6 +27,7 @@ const MAX_TIME: Duration = Duration::from_millis(400);
 /// round trips. A single write takes one round trip, which shows that the delay works.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_writes_at_once_take_few_round_trips() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.kill().expect("all nodes can be killed");
     let mut proxies = Vec::new();

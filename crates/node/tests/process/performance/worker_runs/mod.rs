@@ -13,7 +13,7 @@ use proto::etcdserverpb::PutRequest;
 
 use self::picture::Picture;
 use self::trace::{Run, Trace};
-use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
+use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// The number of measured writes.
 const WRITES: usize = 40;
@@ -28,6 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// leader and a follower must overlap.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
+    let _alone = run_alone();
     let mut cluster = TestCluster::start_with_env(3, &[], &[("BALSA_TRACE", "turns".into())]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);

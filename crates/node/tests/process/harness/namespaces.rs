@@ -1,0 +1,86 @@
+//! Linux namespaces, in which a test can mount file systems and bind privileged ports.
+//!
+//! A user namespace grants these permissions to an ordinary user. Where the kernel does not allow
+//! one, the tests need root.
+
+use std::env;
+use std::ffi::OsString;
+use std::process::Command;
+use std::sync::LazyLock;
+
+use rustix::net::{AddressFamily, SendFlags, SocketType};
+
+use super::schedule::run_shared;
+
+/// Set in the copy of a test that runs in a network namespace.
+const IN_NETWORK_NAMESPACE: &str = "BALSA_TEST_IN_NETWORK_NAMESPACE";
+
+const NEW_USER_NAMESPACE: [&str; 2] = ["--user", "--map-root-user"];
+
+/// Whether a user namespace is used to gain permissions. If not, this process already has them.
+static USES_USER_NAMESPACE: LazyLock<bool> = LazyLock::new(|| {
+    let probe = |flags: &[&str]| {
+        let mut unshare = Command::new("unshare");
+        unshare.args(flags).args(["--mount", "mount", "-t", "tmpfs", "tmpfs"]).arg(env::temp_dir());
+        unshare.output().expect("start unshare, which is part of util-linux")
+    };
+    let unprivileged = probe(&NEW_USER_NAMESPACE);
+    assert!(
+        unprivileged.status.success() || probe(&[]).status.success(),
+        "this test needs a user namespace, or root with CAP_SYS_ADMIN: {}\n\
+         On Ubuntu: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0",
+        String::from_utf8_lossy(&unprivileged.stderr).trim_end()
+    );
+    unprivileged.status.success()
+});
+
+/// The arguments with which `unshare` runs a shell script in a new mount namespace.
+pub fn unshare_mounts(script: &str) -> Vec<OsString> {
+    user_flags(&NEW_USER_NAMESPACE).chain(["--mount", "sh", "-c", script].map(Into::into)).collect()
+}
+
+/// The arguments with which `nsenter` joins the namespaces of a process that was started with
+/// [`unshare_mounts`]. The command to run follows them.
+pub fn enter_mounts_of(pid: u32) -> Vec<OsString> {
+    let pid = pid.to_string();
+    let target = ["--mount", "--target", &pid, "--"].map(Into::into);
+    user_flags(&["--user", "--preserve-credentials"]).chain(target).collect()
+}
+
+/// Runs the test named `test` again, as a child process in a new network namespace. Returns true
+/// once the child has passed. In the child it returns false, and the caller continues with the test.
+pub fn rerun_in_network_namespace(test: &str) -> bool {
+    if env::var_os(IN_NETWORK_NAMESPACE).is_some() {
+        enable_loopback();
+        return false;
+    }
+    let _permit = run_shared();
+    let mut unshare = Command::new("unshare");
+    unshare.args(user_flags(&NEW_USER_NAMESPACE)).arg("--net");
+    unshare.arg(env::current_exe().expect("find the test binary")).args(["--exact", test]);
+    let output = unshare.env(IN_NETWORK_NAMESPACE, "1").output().expect("start unshare");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && printed.contains(" 1 passed"), "{test}:\n{printed}");
+    true
+}
+
+fn user_flags(flags: &'static [&str]) -> impl Iterator<Item = OsString> {
+    flags.iter().filter(|_| *USES_USER_NAMESPACE).map(Into::into)
+}
+
+/// Does what `ip link set lo up` does, without needing iproute2. See `rtnetlink(7)`.
+fn enable_loopback() {
+    const RTM_NEWLINK: u16 = 16;
+    const NLM_F_REQUEST: u16 = 1;
+    const LOOPBACK_INDEX: u32 = 1;
+    const IFF_UP: u32 = 1;
+    // `nlmsghdr`: length, type, flags, sequence number, port.
+    let mut message = 32_u32.to_ne_bytes().to_vec();
+    message.extend([RTM_NEWLINK, NLM_F_REQUEST].map(u16::to_ne_bytes).concat());
+    message.extend([0; 8]);
+    // `ifinfomsg`: family and device type, interface, new flags, mask of the flags to change.
+    message.extend([0, LOOPBACK_INDEX, IFF_UP, IFF_UP].map(u32::to_ne_bytes).concat());
+    let socket = rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None);
+    let socket = socket.expect("open a netlink socket");
+    rustix::net::send(&socket, &message, SendFlags::empty()).expect("enable the loopback device");
+}
