@@ -70,7 +70,7 @@ impl Counters {
 
 impl CountersReader {
     /// The value of a counter. For a linearizable read, call
-    /// [`read_index`](balsa::replica::ReplicaHandle::read_index) first.
+    /// [`read_index`](raft_replica::ReplicaHandle::read_index) first.
     pub fn get(&self, name: &str) -> u64 {
         let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
         state.counters.get(name).copied().unwrap_or(0)

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa::replica::{Replica, ReplicaHandle, Threads, Unobserved};
 use own_parts::counters::{FORMAT, Reply, add};
 use own_parts::{Counters, CountersReader, FileLog};
 use raft_core::{Config, Incarnation, Membership, NodeId, RoleName, SnapshotMeta};
 use raft_driver::DriverConfig;
 use raft_driver::recovery::Stores;
+use raft_replica::{Replica, ReplicaHandle, Threads, Unobserved};
 use raft_storage::files::{Files, OsFiles};
 use raft_storage::snapshots::FileSnapshots;
 

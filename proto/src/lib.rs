@@ -68,7 +68,7 @@ pub mod balsa {
         }
     }
 
-    /// The commands of the key-value store in the log.
+    /// The key-value store: its commands in the log, and the calls between its members.
     pub mod kv {
         /// Version 1.
         #[allow(missing_docs, clippy::all)] // Generated.

@@ -1,56 +1,57 @@
-//! A replicated key-value node: the driver, a library to embed a node, and etcd's API.
-//!
-//! To embed a node, depend on it without RocksDB, which takes long to compile; the state is
-//! in memory then, and log and snapshots are on disk:
+//! A replicated key-value store with etcd's semantics, to embed in a Rust program.
 //!
 //! ```toml
 //! [dependencies.balsa-node]
 //! git = "https://github.com/balsa-kv/balsa"
 //! default-features = false
-//! features = ["node"]
 //! ```
 //!
-//! Begin with [`Node`], or with [`ReplicatedNode`] to replicate a state of your own. With the
-//! feature `rocksdb` the state of a [`Node`] is on disk too.
+//! Begin with [`Node`]. To replicate your own state instead, use the crate
+//! [`balsa-raft-replica`](raft_replica), which is re-exported as [`replica`].
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `server` (default) | etcd's gRPC and HTTP API as `balsa::api`, and the `balsa` binary |
+//! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
+//!
+//! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
+//! acknowledged write is lost.
+
+mod builder;
+mod node;
+mod restore;
+
+pub use builder::{NodeBuilder, StartError};
+pub use node::Node;
+pub use restore::{RestoreError, RestoreSource, Restored};
 
 #[cfg(feature = "server")]
-pub mod api;
-#[cfg(feature = "node")]
-mod node;
-#[cfg(feature = "node")]
-pub mod replica;
-#[cfg(feature = "node")]
-mod runtime;
+pub use etcd_api as api;
+pub use raft_replica as replica;
 
-#[cfg(feature = "node")]
 pub use bytes::Bytes;
-#[cfg(feature = "node")]
+pub use kv_service::{
+    AuthSettings, Backup, Client, ClientLimits, Consistency, CorruptionChecks, ElectionObserver,
+    Error, FormatVersions, Header, HeldLease, HeldLock, Inconsistent, LeaseCounts, LeaseTime,
+    NodeStatus, Watch,
+};
 pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
-#[cfg(feature = "node")]
+pub use kv_statemachine::background::AutoCompaction;
 pub use kv_statemachine::watch::{Event, EventKind, WatchCounts, WatchRequest};
-#[cfg(feature = "node")]
+pub use kv_statemachine::{Alarm, AlarmKind};
 pub use kv_statemachine::{
     CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
     DeleteRangeResponse, GrantLeaseRequest, GrantLeaseResponse, HashKv, KeyRange, KeyValue,
     KvError, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp,
     SortOrder, SortTarget, StateHash, TxnRequest, TxnResponse,
 };
-#[cfg(feature = "node")]
-pub use node::{
-    Alarm, AlarmKind, AuthSettings, AutoCompaction, Backup, ChangePolicy, ChangeRejection, Client,
-    ClientLimits, Consistency, CorruptionChecks, DiskReserve, DiskSpaceSource, ElectionObserver,
-    Error, FormatVersions, Header, HeldLease, HeldLock, InitialMember, KvSettings, LeaseCounts,
-    LeaseTime, ListenAddress, MemberChange, MemberStatus, Node, NodeBuilder, NodeStatus,
-    Replicated, ReplicatedNode, ReplicationError, RestoreError, RestoreSource, Restored,
-    StartError, TransportFactory, Watch, cluster_id, member_id,
-};
-#[cfg(feature = "node")]
 pub use raft_core::{Index, Limits, NodeId, RoleName, Term};
-#[cfg(feature = "node")]
 pub use raft_net::FORMAT_VERSION;
-#[cfg(feature = "node")]
 pub use raft_net::grpc::PeerCounts;
-#[cfg(feature = "node")]
 pub use raft_net::listener::Encryption;
-#[cfg(feature = "node")]
+pub use raft_net::socket::ListenAddress;
 pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
+pub use raft_net::{ChangeRejection, MemberChange, MemberStatus};
+pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
+pub use raft_replica::membership::{ChangePolicy, InitialMember, cluster_id, member_id};
+pub use raft_replica::{Replicated, ReplicatedNode, ReplicationError, TransportFactory};

@@ -401,7 +401,7 @@ impl<S: StateMachine> Workers<S> {
 
 /// The interface of all workers, so that the [`Driver`] and threads run them the same way. Each
 /// worker uses only its own inbox.
-pub(crate) trait AnyWorker<R>: Send {
+pub trait AnyWorker<R>: Send {
     /// Whether a run would do something now.
     fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool;
 

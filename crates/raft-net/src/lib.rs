@@ -19,7 +19,6 @@ mod frame;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 mod handshake;
-mod leases;
 #[cfg(feature = "grpc")]
 pub mod listener;
 mod members;
@@ -38,9 +37,8 @@ pub use frame::{
     SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
-pub use leases::{LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 pub use members::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, DataHash, HashFuture,
-    HashRequest, MemberChange, MemberService, MemberStatus, member_label,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, MemberChange,
+    MemberService, MemberStatus, member_label,
 };
 pub use transport::{Peer, Transport, TransportEvent};

@@ -8,10 +8,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::{Index, NodeId};
-
-use crate::leases::{LeaseFuture, LeaseRequest};
+use raft_core::NodeId;
 
 /// A member of the cluster, as shown to clients and joining nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,39 +79,39 @@ pub struct Changed {
     pub members: Vec<MemberStatus>,
 }
 
-/// Why a change was rejected. The messages are those of etcd, since clients compare them.
+/// Why a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRejection {
     /// A peer URL is invalid, or there is none.
-    #[error("etcdserver: given member URLs are invalid")]
+    #[error("the peer URLs are invalid")]
     BadUrls,
     /// Another member has one of the URLs.
-    #[error("etcdserver: Peer URLs already exists")]
+    #[error("another member has one of the peer URLs")]
     PeerUrlExists,
     /// A member or a removed member has the id. The id depends on the URLs and the time, so a retry
     /// a second later gets another one.
-    #[error("etcdserver: member ID already exist")]
+    #[error("the member id is taken")]
     MemberExists,
     /// There is no such member.
-    #[error("etcdserver: member not found")]
+    #[error("no such member")]
     MemberNotFound,
     /// The member has a vote already.
-    #[error("etcdserver: can only promote a learner member")]
+    #[error("only a learner can be promoted")]
     NotLearner,
     /// The learner has less than nine tenths of the log.
-    #[error("etcdserver: can only promote a learner member which is in sync with leader")]
+    #[error("the learner has not caught up with the leader")]
     LearnerNotReady,
     /// There are already as many learners as allowed.
-    #[error("etcdserver: too many learner members in cluster")]
+    #[error("the cluster has too many learners")]
     TooManyLearners,
     /// After the change, too few members would have started to be a majority.
-    #[error("etcdserver: re-configuration failed due to not enough started members")]
+    #[error("too few members have started to form a quorum after the change")]
     NotEnoughStarted,
     /// No voter would be left.
-    #[error("etcdserver: the only member with a vote cannot be removed")]
+    #[error("the last voter cannot be removed")]
     LastVoter,
     /// The leader can reach too few members for a safe change.
-    #[error("etcdserver: unhealthy cluster")]
+    #[error("too few members are connected for a safe change")]
     Unhealthy,
 }
 
@@ -138,27 +135,6 @@ pub type ChangeOutcome = Result<Changed, ChangeFailure>;
 /// A change in progress.
 pub type ChangeFuture = Pin<Box<dyn Future<Output = ChangeOutcome> + Send>>;
 
-/// A request of a member that compares its data with those of another one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HashRequest {
-    /// The changes up to this revision are hashed.
-    pub revision: i64,
-    /// They are hashed after the entry with this index is applied. Then the revision exists.
-    pub applied: Index,
-}
-
-/// A hash of a member's data up to a revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DataHash {
-    /// The hash.
-    pub hash: u32,
-    /// The revision of the last compaction. Hashes are comparable only if it is equal.
-    pub compact_revision: i64,
-}
-
-/// A hash that is being computed. The error says why there is none.
-pub type HashFuture = Pin<Box<dyn Future<Output = Result<DataHash, String>> + Send>>;
-
 /// Answers requests of other members on the peer port.
 pub trait MemberService: Send + Sync {
     /// All members of this node's current membership.
@@ -172,15 +148,4 @@ pub trait MemberService: Send + Sync {
 
     /// Makes a change within a time limit, if this node leads.
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture;
-
-    /// Renews leases or returns how long they last, if this node leads.
-    fn leases(&self, requests: Vec<LeaseRequest>) -> LeaseFuture;
-
-    /// Hashes the data of this node.
-    fn hash(&self, request: HashRequest) -> HashFuture;
-
-    /// The encoded status of this node, for monitors. `None` if it does not serve clients.
-    fn status(&self) -> Option<Bytes> {
-        None
-    }
 }

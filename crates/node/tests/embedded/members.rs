@@ -121,7 +121,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
         || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
 
     let early = new_member().start().await.err().expect("it was not added");
-    assert!(matches!(early, StartError::Join(_)), "{early}");
+    assert!(matches!(early, StartError::Replica(balsa::replica::StartError::Join(_))), "{early}");
     assert!(early.to_string().contains("member count is unequal"), "{early}");
 
     let (added, members) = client.member_add([url(second)], false).await.expect("it is added");

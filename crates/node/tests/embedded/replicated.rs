@@ -3,11 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa::replica::Ending;
-use balsa::{
-    ClientLimits, Limits, NodeBuilder, Replicated, ReplicatedNode, ReplicationError, StartError,
-};
-use raft_core::StopReason;
+use raft_core::{Limits, StopReason};
+use raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError, StartError};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -56,7 +53,7 @@ impl Cluster {
         Cluster { directory: TempDir::new().expect("a directory"), members }
     }
 
-    fn builder(&self, name: &str) -> NodeBuilder<Sums> {
+    fn builder(&self, name: &str) -> Builder<Sums> {
         let limits = Limits {
             snapshot_entries: SNAPSHOT_ENTRIES,
             trailing_bytes: 0,
@@ -188,13 +185,9 @@ async fn a_stopped_leader_is_replaced_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_say_whether_a_command_was_rejected_or_not_done() {
-    let limits = ClientLimits {
-        timeout: Duration::from_millis(300),
-        request_bytes: 100,
-        ..ClientLimits::default()
-    };
+    let timeout = Duration::from_millis(300);
     // A single node in memory.
-    let node = SumsNode::builder().in_memory().client_limits(limits.clone());
+    let node = SumsNode::builder().in_memory().request_timeout(timeout).max_command_bytes(100);
     let node = node.start().await.expect("it starts");
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
@@ -210,7 +203,7 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));
 
     let cluster = Cluster::of(&["a", "b"]);
-    let node = cluster.builder("a").client_limits(limits).start().await.expect("it starts");
+    let node = cluster.builder("a").request_timeout(timeout).start().await.expect("it starts");
     let error = node.write(Change::Add(1)).await.expect_err("there is no leader");
     assert_eq!(error.to_string(), "not done: there is no leader; try again later");
 }

@@ -51,7 +51,9 @@ async fn writes_can_be_read_and_survive_a_restart() {
         match builder.start().await {
             Ok(node) => break node,
             // The threads of the dropped node still run.
-            Err(StartError::Storage(_)) => tokio::task::yield_now().await,
+            Err(StartError::Replica(balsa::replica::StartError::Storage(_))) => {
+                tokio::task::yield_now().await
+            }
             Err(error) => panic!("{error}"),
         }
     };

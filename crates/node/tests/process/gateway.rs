@@ -166,7 +166,7 @@ fn requests() -> Vec<String> {
 
 /// The paths in the table of the gateway.
 fn paths() -> Vec<&'static str> {
-    let source = include_str!("../../src/api/gateway/mod.rs");
+    let source = include_str!("../../../etcd-api/src/gateway/mod.rs");
     let rows = source.lines().filter(|line| line.starts_with("    (\"/v3/"));
     let paths: Vec<&str> = rows.filter_map(|row| row.split('"').nth(1)).collect();
     assert_eq!(paths.len(), 51, "etcd has this many");

@@ -147,24 +147,4 @@ impl Peer for Upgraded {
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
         Err(other_version())
     }
-
-    async fn hash(
-        &self,
-        _: Request<wire::HashRequest>,
-    ) -> Result<Response<wire::HashReply>, Status> {
-        Err(other_version())
-    }
-
-    async fn leases(
-        &self,
-        _: Request<wire::LeasesRequest>,
-    ) -> Result<Response<wire::LeasesReply>, Status> {
-        Err(other_version())
-    }
-    async fn status(
-        &self,
-        _: Request<wire::StatusRequest>,
-    ) -> Result<Response<wire::StatusReply>, Status> {
-        Err(other_version())
-    }
 }

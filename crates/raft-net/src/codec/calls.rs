@@ -1,17 +1,14 @@
 //! Converts the messages of the handshake and the requests about members to the generated types
 //! and back.
 
-use std::time::Duration;
-
 use proto::balsa::raft::v1 as wire;
-use raft_core::{Incarnation, Index, NodeId};
+use raft_core::{Incarnation, NodeId};
 use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
 
 use super::{DecodeError, node, required};
 use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Hello, Identity, Welcome, check_version};
-use crate::leases::{LeaseReply, LeaseRequest};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, Changed, MemberChange, MemberStatus,
 };
@@ -200,44 +197,6 @@ pub(crate) fn outcome_from_wire(
     }
 }
 
-pub(crate) fn lease_to_wire(request: &LeaseRequest) -> wire::leases_request::Lease {
-    wire::leases_request::Lease { id: request.lease, renew: request.renews }
-}
-
-pub(crate) fn lease_from_wire(request: &wire::leases_request::Lease) -> LeaseRequest {
-    LeaseRequest { lease: request.id, renews: request.renew }
-}
-
-pub(crate) fn lease_reply_to_wire(reply: &LeaseReply) -> wire::leases_reply::Lease {
-    // Without a TTL, this reply means that there is no such lease.
-    let answered = wire::leases_reply::Lease { answered: true, ..Default::default() };
-    match *reply {
-        LeaseReply::Remaining { ttl_seconds, remaining } => {
-            let remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
-            wire::leases_reply::Lease { ttl: ttl_seconds, remaining_ms, ..answered }
-        }
-        LeaseReply::NotFound => answered,
-        LeaseReply::RenewByLog { ttl_seconds, granted_at } => {
-            wire::leases_reply::Lease { ttl: ttl_seconds, granted: granted_at.0, ..answered }
-        }
-        LeaseReply::Retry => wire::leases_reply::Lease::default(),
-    }
-}
-
-pub(crate) fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseReply {
-    let wire::leases_reply::Lease { answered, ttl, remaining_ms, granted } = *reply;
-    match (answered, ttl, granted) {
-        (false, ..) => LeaseReply::Retry,
-        (true, ..=0, _) => LeaseReply::NotFound,
-        (true, ttl_seconds, 0) => {
-            LeaseReply::Remaining { ttl_seconds, remaining: Duration::from_millis(remaining_ms) }
-        }
-        (true, ttl_seconds, granted) => {
-            LeaseReply::RenewByLog { ttl_seconds, granted_at: Index(granted) }
-        }
-    }
-}
-
 fn failure_to_wire(failure: ChangeFailure) -> Rejection {
     match failure {
         ChangeFailure::NotMade => Rejection::NotMade,
@@ -315,24 +274,6 @@ mod tests {
         ];
         for outcome in outcomes {
             assert_eq!(outcome_from_wire(outcome_to_wire(outcome.clone())), Ok(outcome));
-        }
-    }
-
-    #[test]
-    fn lease_requests_and_replies_survive_encoding() {
-        for renews in [false, true] {
-            let request = LeaseRequest { lease: -7, renews };
-            assert_eq!(lease_from_wire(&lease_to_wire(&request)), request);
-        }
-        let remaining = Duration::from_millis(1500);
-        for reply in [
-            LeaseReply::Remaining { ttl_seconds: 5, remaining },
-            LeaseReply::Remaining { ttl_seconds: 5, remaining: Duration::ZERO },
-            LeaseReply::NotFound,
-            LeaseReply::RenewByLog { ttl_seconds: 90, granted_at: Index(3) },
-            LeaseReply::Retry,
-        ] {
-            assert_eq!(lease_reply_from_wire(&lease_reply_to_wire(&reply)), reply);
         }
     }
 

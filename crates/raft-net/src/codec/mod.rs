@@ -25,10 +25,9 @@ use crate::frame::{
 
 #[cfg(feature = "grpc")]
 pub(crate) use calls::{
-    change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, lease_from_wire,
-    lease_reply_from_wire, lease_reply_to_wire, lease_to_wire, members_from_wire, members_to_wire,
-    outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire, welcome_from_wire,
-    welcome_to_wire,
+    change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, members_from_wire,
+    members_to_wire, outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire,
+    welcome_from_wire, welcome_to_wire,
 };
 pub use proto::append::MAX_ENTRIES;
 

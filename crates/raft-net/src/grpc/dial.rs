@@ -69,6 +69,8 @@ pub struct Session {
     pub start: oneshot::Sender<()>,
     /// Makes requests on the same connection.
     pub client: PeerClient<Channel>,
+    /// The connection itself, for calls of the application.
+    pub channel: Channel,
 }
 
 /// The peer to connect to, and this node's identity.
@@ -117,7 +119,8 @@ impl Call<'_> {
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
     ) -> Result<Session, DialError> {
-        let mut client = connect(address, self.options).await?;
+        let channel = open_channel(address, self.options).await?;
+        let mut client = peer_client(channel.clone(), self.options);
         let (start, started) = oneshot::channel();
         let mut hello = codec::hello_to_wire(&self.identity.hello(self.peer, lane));
         hello.addresses.clone_from(&self.addresses);
@@ -143,7 +146,7 @@ impl Call<'_> {
             wire::lane_reply::Message::Welcome(welcome) => {
                 let welcome = codec::welcome_from_wire(&welcome)?;
                 match self.identity.check_welcome(&welcome, self.peer, self.recorded_storage_id) {
-                    Ok(()) => Ok(Session { welcome, replies, start, client }),
+                    Ok(()) => Ok(Session { welcome, replies, start, client, channel }),
                     Err(error) => Err(DialError::Rejected { by_peer: false, error }),
                 }
             }
@@ -248,6 +251,13 @@ pub(super) async fn connect(
     address: &PeerAddress,
     options: &Options,
 ) -> Result<PeerClient<Channel>, DialError> {
+    Ok(peer_client(open_channel(address, options).await?, options))
+}
+
+pub(super) async fn open_channel(
+    address: &PeerAddress,
+    options: &Options,
+) -> Result<Channel, DialError> {
     // The connector ignores this URL.
     let endpoint = Endpoint::from_static("http://peer")
         .initial_stream_window_size(options.window_bytes)
@@ -257,10 +267,13 @@ pub(super) async fn connect(
         .keep_alive_while_idle(true);
     let connector = Connector { address: address.clone(), options: options.clone() };
     let channel = endpoint.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| why_unreachable(&error))?;
-    Ok(PeerClient::new(channel)
+    channel.map_err(|error| why_unreachable(&error))
+}
+
+fn peer_client(channel: Channel, options: &Options) -> PeerClient<Channel> {
+    PeerClient::new(channel)
         .max_decoding_message_size(options.max_frame_bytes)
-        .max_encoding_message_size(super::message_limit(options)))
+        .max_encoding_message_size(super::message_limit(options))
 }
 
 /// Opens connections to one address, for tonic.

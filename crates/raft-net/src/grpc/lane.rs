@@ -28,9 +28,9 @@ use crate::transport::TransportEvent;
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A client for requests to a peer on the connection of the urgent lane, and the format version from
+/// The connection of the urgent lane, for calls to the peer, and the format version from
 /// its handshake. `None` while that lane is not open.
-pub type OpenClient = Arc<Mutex<Option<(PeerClient<Channel>, u32)>>>;
+pub type OpenChannel = Arc<Mutex<Option<(Channel, u32)>>>;
 
 /// The task of a lane.
 pub struct LaneTask {
@@ -53,7 +53,7 @@ pub struct LaneTask {
     /// The peer's counters.
     pub counters: Arc<PeerCounters>,
     /// Set by the task of the urgent lane.
-    pub client: OpenClient,
+    pub channel: OpenChannel,
 }
 
 impl LaneTask {
@@ -190,7 +190,7 @@ impl LaneTask {
         let stream = self.shared.opened(&session.welcome.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
-        self.set_client(Some((session.client.clone(), session.welcome.format_version)));
+        self.set_channel(Some((session.channel.clone(), session.welcome.format_version)));
         let why = tokio::select! {
             reply = session.replies.message() => match reply {
                 Ok(_) => "closed by the peer".to_owned(),
@@ -210,7 +210,7 @@ impl LaneTask {
                 self.queue.next_connection();
                 let limit = self.shared.options.drain_timeout;
                 if let Ok(Ok(None)) = timeout(limit, session.replies.message()).await {
-                    return self.set_client(None);
+                    return self.set_channel(None);
                 }
                 "its addresses or certificates have changed".to_owned()
             }
@@ -218,7 +218,7 @@ impl LaneTask {
                 match never {}
             }
         };
-        self.set_client(None);
+        self.set_channel(None);
         // The old connection gets no more frames from here on.
         self.queue.next_connection();
         if !self.queue.is_closed() {
@@ -229,9 +229,9 @@ impl LaneTask {
         }
     }
 
-    fn set_client(&self, client: Option<(PeerClient<Channel>, u32)>) {
+    fn set_channel(&self, channel: Option<(Channel, u32)>) {
         if self.lane == Lane::Urgent {
-            *self.client.lock().expect("no thread panics with this lock") = client;
+            *self.channel.lock().expect("no thread panics with this lock") = channel;
         }
     }
 

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use proto::balsa::raft::v1::peer_client::PeerClient;
 use raft_core::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -13,7 +12,7 @@ use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
 use super::dial::DialError;
-use super::lane::{LaneQueue, LaneTask, OpenClient, Pushed};
+use super::lane::{LaneQueue, LaneTask, OpenChannel, Pushed};
 use super::shared::Shared;
 use crate::address::PeerAddress;
 use crate::codec;
@@ -32,7 +31,7 @@ pub struct Link {
     /// In the order of [`Lane::ALL`].
     lanes: [LaneHandle; 3],
     /// Makes requests on the connection of the urgent lane, while it is open.
-    client: OpenClient,
+    channel: OpenChannel,
     /// Ends all tasks of the link.
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -68,7 +67,7 @@ impl Link {
         let counters = shared.counters.of(peer.id);
         let addresses = watch::Sender::new(peer.addresses.clone());
         let own_tasks = TaskTracker::new();
-        let client = OpenClient::default();
+        let channel = OpenChannel::default();
         for (lane, handle) in Lane::ALL.into_iter().zip(&lanes) {
             let task = LaneTask {
                 shared: Arc::clone(shared),
@@ -80,7 +79,7 @@ impl Link {
                 redial_requests: handle.redial_requests.subscribe(),
                 stop: stop.clone(),
                 counters: Arc::clone(&counters),
-                client: Arc::clone(&client),
+                channel: Arc::clone(&channel),
             };
             tasks.spawn_on(own_tasks.track_future(task.run()), runtime);
         }
@@ -90,7 +89,7 @@ impl Link {
             addresses,
             recorded_storage_id: Mutex::new(peer.storage_id),
             lanes,
-            client,
+            channel,
             stop,
             tasks: own_tasks,
             counters,
@@ -149,14 +148,14 @@ impl Link {
     }
 
     /// Makes requests on an open connection to the peer. `None` if there is none.
-    pub fn client(&self) -> Option<PeerClient<Channel>> {
-        let open = self.client.lock().expect("no thread panics with this lock");
-        open.as_ref().map(|(client, _)| client.clone())
+    pub fn channel(&self) -> Option<Channel> {
+        let open = self.channel.lock().expect("no thread panics with this lock");
+        open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The format version of the peer. `None` if there is no open connection.
     pub fn format_version(&self) -> Option<u32> {
-        let open = self.client.lock().expect("no thread panics with this lock");
+        let open = self.channel.lock().expect("no thread panics with this lock");
         open.as_ref().map(|(_, version)| *version)
     }
 

@@ -1,25 +1,18 @@
-//! Single requests to a member: about a data directory that this node may have lost, about the
-//! members, to change them, to renew leases, for a hash of its data, and about its status.
+//! Unary requests about the membership: whether this node has lost a data directory, who the
+//! members are, and changes to them.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use raft_core::{Incarnation, Index, NodeId};
+use raft_core::{Incarnation, NodeId};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 use super::Options;
-use super::dial::{Call, DialError, connect, from_status, no_address};
+use super::dial::{Call, DialError, connect, from_status};
 use crate::address::PeerAddress;
 use crate::codec;
-use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION};
-use crate::leases::{LeaseReply, LeaseRequest};
-use crate::members::{
-    ChangeFailure, ChangeOutcome, DataHash, HashRequest, MemberChange, MemberStatus,
-};
-use crate::transport::Peer;
+use crate::handshake::{Identity, PROTOCOL_VERSION};
+use crate::members::{ChangeFailure, ChangeOutcome, MemberChange, MemberStatus};
 
 /// The caller waits this much longer for the outcome of a change than the leader.
 const EXTRA_WAIT: Duration = Duration::from_millis(500);
@@ -98,41 +91,6 @@ pub async fn ask_members(
     timeout(limit, request).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
 }
 
-/// Sends requests about leases to the leader, all in one message, on an open connection. If this
-/// fails, returns [`LeaseReply::Retry`] for each of them.
-pub(super) async fn ask_leases(
-    mut client: PeerClient<Channel>,
-    cluster: u64,
-    requests: &[LeaseRequest],
-    limit: Duration,
-) -> Vec<LeaseReply> {
-    let request = wire::LeasesRequest {
-        protocol_version: PROTOCOL_VERSION,
-        cluster,
-        leases: requests.iter().map(codec::lease_to_wire).collect(),
-    };
-    let replies = match timeout(limit, client.leases(request)).await {
-        Ok(Ok(reply)) => reply.into_inner().leases,
-        Ok(Err(_)) | Err(_) => Vec::new(),
-    };
-    let mut replies: Vec<_> = replies.iter().map(codec::lease_reply_from_wire).collect();
-    replies.resize(requests.len(), LeaseReply::Retry);
-    replies
-}
-
-/// Asks a member for its status, on an open connection.
-pub(super) async fn ask_status(
-    mut client: PeerClient<Channel>,
-    cluster: u64,
-    limit: Duration,
-) -> Result<Bytes, DialError> {
-    let request = wire::StatusRequest { protocol_version: PROTOCOL_VERSION, cluster };
-    match timeout(limit, client.status(request)).await {
-        Ok(reply) => Ok(reply.map_err(from_status)?.into_inner().status),
-        Err(_) => Err(DialError::TimedOut(limit.as_millis())),
-    }
-}
-
 /// A request to the leader to change the membership.
 #[derive(Clone, Debug)]
 pub struct ChangeCall {
@@ -181,38 +139,4 @@ pub async fn ask_change(
         };
     }
     Err(ChangeFailure::NotMade)
-}
-
-/// Asks a member to hash its data. Tries the addresses in order until a connection is open.
-///
-/// # Errors
-///
-/// If the member cannot be reached, another one answers, or there is no hash within the limit.
-pub async fn ask_hash(
-    options: &Options,
-    peer: &Peer,
-    cluster: u64,
-    request: HashRequest,
-    limit: Duration,
-) -> Result<DataHash, DialError> {
-    let options = &options.clone().bounded();
-    let mut connected = Err(no_address());
-    for address in &peer.addresses {
-        connected = connect(address, options).await;
-        if connected.is_ok() {
-            break;
-        }
-    }
-    let HashRequest { revision, applied: Index(applied) } = request;
-    let protocol_version = PROTOCOL_VERSION;
-    let request = wire::HashRequest { protocol_version, cluster, revision, applied };
-    let reply = timeout(limit, connected?.hash(request)).await;
-    let reply = reply.map_err(|_| DialError::TimedOut(limit.as_millis()))?;
-    let wire::HashReply { sender, hash, compact_revision } =
-        reply.map_err(from_status)?.into_inner();
-    if sender != peer.id.0 {
-        let error = HandshakeError::Receiver { expected: peer.id.0, found: sender };
-        return Err(DialError::Rejected { by_peer: false, error });
-    }
-    Ok(DataHash { hash, compact_revision })
 }

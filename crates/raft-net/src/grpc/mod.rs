@@ -28,6 +28,7 @@
 //! an ended process is distinguished from an unreachable one is described in this module's
 //! `processes.rs`.
 
+mod application;
 mod counters;
 mod dial;
 mod headers;
@@ -52,17 +53,19 @@ use tokio_util::task::TaskTracker;
 
 use crate::frame::Frame;
 use crate::handshake::{FORMAT_VERSION, Identity};
-use crate::leases::{LeaseReply, LeaseRequest};
 use crate::listener::{ConnectionLimit, Listener};
 use crate::members::MemberService;
 use crate::tls::Tls;
 use crate::transport::{Peer, Transport};
 
+pub use application::{
+    ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, dial_and_call,
+};
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};
 pub use member_calls::{
     ChangeCall, ClusterMembers, LostDataDirectory, ask_about_lost_data_directory, ask_change,
-    ask_hash, ask_members,
+    ask_members,
 };
 pub use shared::EventSink;
 
@@ -172,13 +175,15 @@ impl GrpcTransport {
 
     /// Accepts connections of peers. A peer is checked against the peers that are set and against
     /// `member_service`, so both must know the members before this call. `member_service` also
-    /// answers requests about members.
+    /// serves requests about members, and `application` serves [`GrpcTransport::call`].
     pub fn serve(
         &self,
         listener: impl Into<Listener>,
         member_service: Arc<dyn MemberService>,
+        application: Option<Arc<dyn ApplicationService>>,
     ) -> io::Result<()> {
-        let port = PeerPort::new(&self.shared, member_service, &self.tasks, &self.stop);
+        let port =
+            PeerPort::new(&self.shared, member_service, application, &self.tasks, &self.stop);
         // The limit of the client port leaves enough file descriptors for peers.
         let limit = ConnectionLimit::new("peer", usize::MAX);
         let limit = Arc::new(limit.with_handshake_limit(MAX_HANDSHAKES));
@@ -202,35 +207,17 @@ impl GrpcTransport {
         self.shared.counters.connections_broken.read()
     }
 
-    /// Sends requests about leases to the leader, all in one message, on a connection that is
-    /// already open. The replies are in the order of the requests. They are [`LeaseReply::Retry`]
-    /// if there is no connection, or no answer within the limit.
-    pub async fn ask_leases(
-        &self,
-        leader: NodeId,
-        requests: &[LeaseRequest],
-        limit: Duration,
-    ) -> Vec<LeaseReply> {
-        match self.shared.link(leader).and_then(|link| link.client()) {
-            Some(client) => {
-                let cluster = self.shared.identity.cluster;
-                member_calls::ask_leases(client, cluster, requests, limit).await
-            }
-            None => vec![LeaseReply::Retry; requests.len()],
-        }
-    }
-
-    /// Asks a member for its status, on a connection that is open anyway. The status is encoded by
-    /// [`MemberService::status`].
+    /// Calls the application of another member, on the open connection of the urgent lane.
     ///
     /// # Errors
     ///
-    /// If there is no connection, or no answer within the limit.
-    pub async fn ask_status(&self, member: NodeId, limit: Duration) -> Result<Bytes, DialError> {
-        let client = self.shared.link(member).and_then(|link| link.client());
+    /// If there is no connection, or the member fails the call or times out.
+    pub async fn call(&self, member: NodeId, call: ApplicationCall) -> Result<Bytes, DialError> {
+        let channel = self.shared.link(member).and_then(|link| link.channel());
         let no_connection = || DialError::Unreachable("there is no connection to it".to_owned());
-        let cluster = self.shared.identity.cluster;
-        member_calls::ask_status(client.ok_or_else(no_connection)?, cluster, limit).await
+        let Shared { options, identity, .. } = &*self.shared;
+        application::call_on(channel.ok_or_else(no_connection)?, options, identity.cluster, call)
+            .await
     }
 
     /// Accepts no more frames, sends those that are queued (for at most

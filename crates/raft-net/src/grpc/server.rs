@@ -4,6 +4,7 @@
 //! A connection without a request within the time limit of a handshake is closed. Connections that
 //! end with an error are counted.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,25 +16,28 @@ use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
 use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::peer_server::{self, PeerServer};
-use raft_core::{Index, NodeId};
+use raft_core::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::server::Grpc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tower_service::Service as _;
 
+use super::application::{ApplicationService, Method, OpaqueCodec, check_cluster, check_version};
 use super::counters::PeerCounters;
 use super::headers::CheckedHeaders;
 use super::message_limit;
 use super::shared::{OpenStream, Shared};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
-use crate::handshake::{self, HandshakeError, Hello, Identity, Welcome};
-use crate::leases::MAX_LEASE_REQUESTS;
+use crate::handshake::{HandshakeError, Hello, Identity, Welcome};
 use crate::listener::{Connection, remote_address, socket_of};
-use crate::members::{DataHash, HashRequest, MemberService};
+use crate::members::MemberService;
 use crate::transport::TransportEvent;
 
 /// The maximum time limit of a membership change.
@@ -109,7 +113,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::InquireReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        self.check_cluster(request.cluster)?;
+        check_cluster(self.shared.identity.cluster, request.cluster)?;
         let Identity { node, incarnation, .. } = self.shared.identity;
         Ok(Response::new(wire::InquireReply {
             sender: node.0,
@@ -136,65 +140,15 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        self.check_cluster(request.cluster)?;
+        check_cluster(self.shared.identity.cluster, request.cluster)?;
         let change = codec::change_from_wire(request.change).map_err(invalid)?;
         let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
         let outcome = self.member_service.change(change, timeout).await;
         Ok(Response::new(codec::outcome_to_wire(outcome)))
     }
-
-    async fn leases(
-        &self,
-        request: Request<wire::LeasesRequest>,
-    ) -> Result<Response<wire::LeasesReply>, Status> {
-        let request = request.into_inner();
-        check_version(request.protocol_version)?;
-        self.check_cluster(request.cluster)?;
-        if request.leases.len() > MAX_LEASE_REQUESTS {
-            return Err(Status::invalid_argument("too many leases in one request"));
-        }
-        let requests = request.leases.iter().map(codec::lease_from_wire).collect();
-        let replies = self.member_service.leases(requests).await;
-        let leases = replies.iter().map(codec::lease_reply_to_wire).collect();
-        Ok(Response::new(wire::LeasesReply { leases }))
-    }
-
-    async fn hash(
-        &self,
-        request: Request<wire::HashRequest>,
-    ) -> Result<Response<wire::HashReply>, Status> {
-        let request = request.into_inner();
-        check_version(request.protocol_version)?;
-        self.check_cluster(request.cluster)?;
-        let (revision, applied) = (request.revision, Index(request.applied));
-        let hash = self.member_service.hash(HashRequest { revision, applied }).await;
-        let DataHash { hash, compact_revision } = hash.map_err(Status::unavailable)?;
-        let sender = self.shared.identity.node.0;
-        Ok(Response::new(wire::HashReply { sender, hash, compact_revision }))
-    }
-
-    async fn status(
-        &self,
-        request: Request<wire::StatusRequest>,
-    ) -> Result<Response<wire::StatusReply>, Status> {
-        check_version(request.get_ref().protocol_version)?;
-        self.check_cluster(request.get_ref().cluster)?;
-        let status = self.member_service.status();
-        let status = status.ok_or_else(|| Status::unavailable("it does not serve clients"))?;
-        Ok(Response::new(wire::StatusReply { status }))
-    }
 }
 
 impl PeerService {
-    fn check_cluster(&self, found: u64) -> Result<(), Status> {
-        let expected = self.shared.identity.cluster;
-        if found == expected {
-            return Ok(());
-        }
-        let error = HandshakeError::Cluster { expected, found };
-        Err(Status::failed_precondition(error.to_string()))
-    }
-
     /// Checks a node that connects.
     fn check_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         let sender = hello.sender.node;
@@ -212,10 +166,6 @@ impl PeerService {
             tracing::warn!(why = status.message(), "handshake damaged, connection refused");
         }
     }
-}
-
-fn check_version(found: u32) -> Result<(), Status> {
-    handshake::check_version(found).map_err(|error| Status::failed_precondition(error.to_string()))
 }
 
 /// A lane from a peer.
@@ -306,6 +256,7 @@ fn invalid(error: DecodeError) -> Status {
 pub struct PeerPort {
     builder: Builder<TokioExecutor>,
     service: PeerServer<PeerService>,
+    application: Option<Arc<dyn ApplicationService>>,
     shared: Arc<Shared>,
     stop: CancellationToken,
 }
@@ -315,6 +266,7 @@ impl PeerPort {
     pub fn new(
         shared: &Arc<Shared>,
         member_service: Arc<dyn MemberService>,
+        application: Option<Arc<dyn ApplicationService>>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> PeerPort {
@@ -333,7 +285,7 @@ impl PeerPort {
             .initial_connection_window_size(options.window_bytes)
             .keep_alive_interval(Some(options.keepalive_interval))
             .keep_alive_timeout(options.keepalive_timeout);
-        PeerPort { builder, service, shared, stop }
+        PeerPort { builder, service, application, shared, stop }
     }
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
@@ -346,13 +298,33 @@ impl PeerPort {
         }
     }
 
+    /// Passes a request to the application if it is for one of its methods, and to [`PeerService`]
+    /// otherwise.
+    fn route(
+        &self,
+        request: hyper::Request<Incoming>,
+    ) -> BoxFuture<hyper::Response<Body>, Infallible> {
+        let request = request.map(CheckedHeaders::new);
+        let (path, cluster) = (request.uri().path(), self.shared.identity.cluster);
+        let application = self.application.as_ref();
+        let Some(method) = application.and_then(|service| Method::find(service, path, cluster))
+        else {
+            return self.service.clone().call(request);
+        };
+        let limit = message_limit(&self.shared.options);
+        let mut server = Grpc::new(OpaqueCodec::default())
+            .max_decoding_message_size(limit)
+            .max_encoding_message_size(limit);
+        Box::pin(async move { Ok(server.unary(method, request).await) })
+    }
+
     async fn serve_http(&self, stream: Connection) -> Result<(), String> {
         let has_request = Arc::new(AtomicBool::new(false));
         let service = {
-            let (has_request, service) = (Arc::clone(&has_request), self.service.clone());
+            let has_request = Arc::clone(&has_request);
             service_fn(move |request: hyper::Request<Incoming>| {
                 has_request.store(true, Ordering::Relaxed);
-                service.clone().call(request.map(CheckedHeaders::new))
+                self.route(request)
             })
         };
         let connection = self.builder.serve_connection(TokioIo::new(stream), service);

@@ -286,8 +286,8 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
         }
     }
     Err(io::Error::other(format!(
-        "{ip} is none of the hosts in the certificate of {:?}; add it there, or see \
-         --peer-skip-client-san-verification",
+        "{ip} is none of the hosts in the certificate of {:?}; add it there, or skip client SAN \
+         verification",
         subject(cert)
     )))
 }

@@ -1,7 +1,7 @@
 //! Fuzz target for JSON Web Tokens and their keys.
 
 // The file needs nothing else of its crate, which would take long to compile.
-#[path = "../../../node/src/api/auth/jwt.rs"]
+#[path = "../../../etcd-api/src/auth/jwt.rs"]
 mod jwt;
 
 use std::time::Duration;

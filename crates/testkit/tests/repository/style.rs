@@ -37,7 +37,7 @@ const BANS: &[Ban] = &[
             "crates/node/src/",
             "crates/sim/",
         ],
-        but: &["crates/kv-statemachine/src/codec/", "crates/node/src/api/"],
+        but: &["crates/kv-statemachine/src/codec/", "crates/etcd-api/src/"],
         words: &["prost::", "proto::"],
         why: "generated types stop at the codecs",
     },

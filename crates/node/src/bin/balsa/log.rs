@@ -31,7 +31,16 @@ const TRACE: &str = "BALSA_TRACE";
 
 /// The crates of Balsa, which log at the configured level. Other crates log only warnings and
 /// errors.
-const OWN_CRATES: [&str; 5] = ["balsa", "raft_core", "raft_net", "raft_storage", "kv_statemachine"];
+const OWN_CRATES: &[&str] = &[
+    "balsa",
+    "etcd_api",
+    "kv_service",
+    "kv_statemachine",
+    "raft_core",
+    "raft_net",
+    "raft_replica",
+    "raft_storage",
+];
 
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
@@ -368,7 +377,10 @@ mod tests {
 
     #[test]
     fn the_caller_is_short() {
-        assert_eq!(caller(Some("crates/node/src/node/launch.rs"), Some(7)), "node/launch.rs:7");
+        assert_eq!(
+            caller(Some("crates/raft-replica/src/start/mod.rs"), Some(7)),
+            "node/launch.rs:7"
+        );
         assert_eq!(caller(Some("main.rs"), Some(7)), "main.rs:7");
         assert_eq!(caller(None, None), "unknown:0");
     }

@@ -4,15 +4,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Index, NodeId};
+use prost::Message as _;
+use raft_core::NodeId;
 use raft_net::grpc::{
-    ChangeCall, ClusterMembers, LostDataDirectory, Options, ask_about_lost_data_directory,
-    ask_change, ask_hash, ask_members,
+    ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, ChangeCall,
+    ClusterMembers, LostDataDirectory, Options, ask_about_lost_data_directory, ask_change,
+    ask_members, dial_and_call,
 };
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeRejection, Changed, DataHash, HandshakeError, HashFuture,
-    HashRequest, LeaseFuture, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS, MemberChange,
-    MemberService, MemberStatus, Peer, Transport, TransportEvent,
+    ChangeFailure, ChangeFuture, ChangeRejection, Changed, HandshakeError, MemberChange,
+    MemberService, MemberStatus, PeerAddress, Transport, TransportEvent,
 };
 use tokio::runtime::Runtime;
 
@@ -61,106 +62,91 @@ impl MemberService for TestMembers {
             }
         })
     }
+}
 
-    /// A lease exists if its id is positive.
-    fn leases(&self, requests: Vec<LeaseRequest>) -> LeaseFuture {
-        let remaining = Duration::from_millis(5);
-        let reply = move |request: LeaseRequest| match request.lease {
-            lease @ 1.. => LeaseReply::Remaining { ttl_seconds: lease, remaining },
-            _ => LeaseReply::NotFound,
+/// An application whose method `Echo` returns the request, and whose method `Fail` fails.
+struct TestApplication;
+
+/// The request and the response of `Echo`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Text {
+    #[prost(string, tag = "3")]
+    text: String,
+}
+
+impl ApplicationService for TestApplication {
+    fn methods(&self) -> &[&str] {
+        &["Echo", "Fail", "Hang"]
+    }
+
+    fn call(&self, method: &str, request: Bytes) -> ApplicationFuture {
+        let response = match method {
+            "Echo" => Ok(Text::decode(request).expect("decode the request").encode_to_vec().into()),
+            "Fail" => Err(ApplicationError::Unavailable("out of order".to_owned())),
+            _ => return Box::pin(std::future::pending()),
         };
-        Box::pin(async move { requests.into_iter().map(reply).collect() })
-    }
-
-    /// There are two revisions.
-    fn hash(&self, request: HashRequest) -> HashFuture {
-        Box::pin(async move {
-            match (request.revision, request.applied) {
-                (1..=2, Index(9)) => Ok(DataHash { hash: 7, compact_revision: -1 }),
-                _ => Err("it has no such revision".to_owned()),
-            }
-        })
-    }
-
-    fn status(&self) -> Option<Bytes> {
-        Some("status".into())
+        Box::pin(async { response })
     }
 }
 
+fn call_to(method: &'static str) -> ApplicationCall {
+    let request = Text { text: "hello".to_owned() }.encode_to_vec().into();
+    let timeout = if method == "Hang" { Duration::from_millis(20) } else { MAX_WAIT };
+    ApplicationCall { method, request, timeout }
+}
+
+/// Node 1, with [`TestApplication`].
+fn start_application() -> TestNode {
+    let listener = listen();
+    let one = TestNode::at(&listener, identity(1, 101), Options::default());
+    let (members, application) = (Arc::new(TestMembers::default()), Arc::new(TestApplication));
+    one.transport.serve(listener, members, Some(application)).expect("serve the listener");
+    one
+}
+
 #[test]
-fn a_member_hashes_its_data_for_another_one() {
-    let one = start_with(&Arc::default());
-    let runtime = Runtime::new().expect("a runtime can be built");
-    let ask = |peer: &Peer, cluster, revision| {
-        let request = HashRequest { revision, applied: Index(9) };
+fn an_application_is_called_on_a_new_connection() {
+    let one = start_application();
+    let runtime = Runtime::new().expect("build a runtime");
+    let dial = |addresses: &[PeerAddress], cluster, method| {
         let options = Options::default();
-        let hash = runtime.block_on(ask_hash(&options, peer, cluster, request, MAX_WAIT));
-        hash.map_err(|error| error.to_string())
+        let response =
+            runtime.block_on(dial_and_call(&options, addresses, cluster, call_to(method)));
+        response.map_err(|error| error.to_string())
     };
-    let mut peer = one.as_peer();
+    let mut addresses = one.as_peer().addresses;
     // No node listens at the first address.
-    peer.addresses.insert(0, listen().local_addr().expect("it was bound").into());
-    let hash = DataHash { hash: 7, compact_revision: -1 };
-    assert_eq!(ask(&peer, CLUSTER, 2), Ok(hash));
-    let other = Peer { id: NodeId(3), ..peer.clone() };
-    let nowhere = Peer { addresses: Vec::new(), ..peer.clone() };
-    for (peer, cluster, revision, why) in [
-        (&peer, CLUSTER, 3, "it has no such revision"),
-        (&peer, 0xbad, 2, "belongs to cluster"),
-        (&other, CLUSTER, 2, "confused with each other"),
-        (&nowhere, CLUSTER, 2, "no address is known"),
+    addresses.insert(0, listen().local_addr().expect("a bound address").into());
+    assert_eq!(dial(&addresses, CLUSTER, "Echo"), Ok(call_to("Echo").request));
+    for (addresses, cluster, method, why) in [
+        (&addresses[..], CLUSTER, "Fail", "out of order"),
+        (&addresses, CLUSTER, "Hang", "within 20 ms"),
+        (&addresses, CLUSTER, "Unknown", "Unimplemented"),
+        (&addresses, 0xbad, "Echo", "belongs to cluster"),
+        (&[], CLUSTER, "Echo", "no address is known"),
     ] {
-        let error = ask(peer, cluster, revision).expect_err(why);
+        let error = dial(addresses, cluster, method).expect_err(why);
         assert!(error.contains(why), "{error}");
     }
 }
 
-/// The request uses the connection of a lane.
 #[test]
-fn many_leases_are_renewed_by_one_message() {
-    let (one, two) = (start_with(&Arc::default()), start(3));
-    let requests: Vec<_> = (-1..MAX_LEASE_REQUESTS as i64 - 1)
-        .map(|lease| LeaseRequest { lease, renews: true })
-        .collect();
-    let runtime = Runtime::new().expect("a runtime can be built");
-    let ask = |requests: &[LeaseRequest]| {
-        runtime.block_on(two.transport.ask_leases(NodeId(1), requests, MAX_WAIT))
-    };
-    assert_eq!(ask(&requests[..2]), [LeaseReply::Retry; 2], "there is no connection yet");
-    two.knows(&[&one]);
-    let deadline = std::time::Instant::now() + MAX_WAIT;
-    while ask(&requests[..1]) == [LeaseReply::Retry] {
-        assert!(std::time::Instant::now() < deadline, "there is no connection");
-        std::thread::yield_now();
-    }
-    let replies = ask(&requests);
-    assert_eq!(replies[..2], [LeaseReply::NotFound; 2]);
-    let remaining = Duration::from_millis(5);
-    assert_eq!(replies[3], LeaseReply::Remaining { ttl_seconds: 2, remaining });
-    assert_eq!(replies.len(), requests.len());
-    let too_many = [requests.clone(), requests].concat();
-    assert!(ask(&too_many).iter().all(|reply| *reply == LeaseReply::Retry), "it is rejected");
-}
-
-/// The request uses the connection of a lane too.
-#[test]
-fn a_member_returns_its_status_or_the_reason_why_not() {
-    let (one, two, three) = (start_with(&Arc::default()), start(2), start(3));
-    let runtime = Runtime::new().expect("a runtime can be built");
-    let ask = |node| runtime.block_on(three.transport.ask_status(NodeId(node), MAX_WAIT));
-    let failure = ask(1).expect_err("there is no connection yet");
+fn an_application_is_called_on_the_connection_of_a_lane() {
+    let (one, two, three) = (start_application(), start(2), start(3));
+    let runtime = Runtime::new().expect("build a runtime");
+    let echo = |node| runtime.block_on(three.transport.call(NodeId(node), call_to("Echo")));
+    let failure = echo(1).expect_err("there is no connection yet");
     assert_eq!(failure.to_string(), "there is no connection to it");
     three.knows(&[&one, &two]);
     let deadline = std::time::Instant::now() + MAX_WAIT;
-    while ask(1).is_err() {
-        assert!(std::time::Instant::now() < deadline, "there is no connection");
+    // Node 2 has no application.
+    while echo(1).is_err()
+        || !echo(2).is_err_and(|error| error.to_string().contains("Unimplemented"))
+    {
+        assert!(std::time::Instant::now() < deadline, "the lanes did not open");
         std::thread::yield_now();
     }
-    assert_eq!(ask(1), Ok("status".into()));
-    while !ask(2).is_err_and(|failure| failure.to_string().contains("does not serve clients")) {
-        assert!(std::time::Instant::now() < deadline, "there is no connection");
-        std::thread::yield_now();
-    }
+    assert_eq!(echo(1), Ok(call_to("Echo").request));
 }
 
 fn start(node: u64) -> TestNode {

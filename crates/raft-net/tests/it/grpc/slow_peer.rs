@@ -118,13 +118,6 @@ impl peer_server::Peer for Service {
         Err(Status::unimplemented("not used in tests"))
     }
 
-    async fn status(
-        &self,
-        _request: Request<wire::StatusRequest>,
-    ) -> Result<Response<wire::StatusReply>, Status> {
-        Err(Status::unimplemented("not used in tests"))
-    }
-
     async fn members(
         &self,
         _request: Request<wire::MembersRequest>,
@@ -136,20 +129,6 @@ impl peer_server::Peer for Service {
         &self,
         _request: Request<wire::ChangeMembersRequest>,
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
-        Err(Status::unimplemented("not used in tests"))
-    }
-
-    async fn hash(
-        &self,
-        _request: Request<wire::HashRequest>,
-    ) -> Result<Response<wire::HashReply>, Status> {
-        Err(Status::unimplemented("not used in tests"))
-    }
-
-    async fn leases(
-        &self,
-        _request: Request<wire::LeasesRequest>,
-    ) -> Result<Response<wire::LeasesReply>, Status> {
         Err(Status::unimplemented("not used in tests"))
     }
 }

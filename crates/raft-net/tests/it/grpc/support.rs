@@ -12,9 +12,8 @@ use raft_core::{
 };
 use raft_net::grpc::{GrpcTransport, Options, PeerCounts};
 use raft_net::{
-    ChangeFailure, ChangeFuture, Frame, FrameBody, HashFuture, HashRequest, Identity, LeaseFuture,
-    LeaseReply, LeaseRequest, MemberChange, MemberService, MemberStatus, Peer, Transport,
-    TransportEvent,
+    ChangeFailure, ChangeFuture, Frame, FrameBody, Identity, MemberChange, MemberService,
+    MemberStatus, Peer, Transport, TransportEvent,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -77,14 +76,6 @@ impl MemberService for NoMembers {
     fn change(&self, _: MemberChange, _: Duration) -> ChangeFuture {
         Box::pin(async { Err(ChangeFailure::NotMade) })
     }
-
-    fn leases(&self, requests: Vec<LeaseRequest>) -> LeaseFuture {
-        Box::pin(async move { vec![LeaseReply::Retry; requests.len()] })
-    }
-
-    fn hash(&self, _: HashRequest) -> HashFuture {
-        Box::pin(async { Err("it has no data".to_owned()) })
-    }
 }
 
 impl TestNode {
@@ -112,7 +103,7 @@ impl TestNode {
     }
 
     pub fn serve(&self, listener: TcpListener, member_service: Arc<dyn MemberService>) {
-        self.transport.serve(listener, member_service).expect("the listener can be used");
+        self.transport.serve(listener, member_service, None).expect("the listener can be used");
     }
 
     pub fn id(&self) -> NodeId {

@@ -1,0 +1,224 @@
+//! The audit log: a line of JSON for each check of a permission, without values and passwords.
+//! `docs/security.md` describes the fields.
+//!
+//! A thread writes the lines, so a slow disk delays no request. If that thread is too far behind,
+//! lines are lost. This is counted, and noted in the file.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, SystemTime};
+
+use kv_statemachine::auth::Need;
+use serde_json::{Value, json};
+
+use crate::metrics::Metrics;
+use kv_service::Error;
+use kv_service::server::Auditor;
+
+/// How often the waiting lines are written.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// How many bytes of lines may wait.
+const MAX_WAITING_BYTES: usize = 32 << 20;
+/// A rejected request is logged with this many keys at most.
+const MAX_REJECTED_KEYS: usize = 16;
+/// Longer keys and names are cut.
+const MAX_TEXT_BYTES: usize = 1024;
+
+/// An open audit log. When it is dropped, the waiting lines are written.
+pub struct AuditLog {
+    waiting: Arc<Mutex<Waiting>>,
+    /// The thread ends when the sender is dropped.
+    writer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    lines: String,
+    lost: u64,
+}
+
+impl AuditLog {
+    /// Appends to a file.
+    pub fn open(path: &Path, metrics: &Arc<Metrics>) -> io::Result<AuditLog> {
+        append(path, "")?;
+        let (waiting, (running, stop)) = (Arc::default(), mpsc::channel());
+        let (path, metrics) = (path.to_owned(), Arc::clone(metrics));
+        let writer = Writer { path, waiting: Arc::clone(&waiting), metrics, unnoted: 0 };
+        let thread = thread::Builder::new().name("balsa-audit".to_owned());
+        Ok(AuditLog { waiting, writer: Some((running, thread.spawn(move || writer.run(&stop))?)) })
+    }
+
+    /// Begins to record a call.
+    pub fn begin(
+        self: &Arc<Self>,
+        method: &str,
+        user: &str,
+        from: Option<SocketAddr>,
+    ) -> Arc<dyn Auditor> {
+        let [method, user] = [method, user].map(|text| Value::from(shorten(text.as_bytes())));
+        let head = format!(r#""user":{user},"from":"{}","method":{method}"#, address(from));
+        Arc::new(Call {
+            log: Arc::clone(self),
+            head,
+            last: Mutex::default(),
+            is_allowed: false.into(),
+        })
+    }
+}
+
+impl Drop for AuditLog {
+    fn drop(&mut self) {
+        if let Some((running, thread)) = self.writer.take() {
+            drop(running);
+            // An error is a panic, which has been reported.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The lines of one gRPC call.
+struct Call {
+    log: Arc<AuditLog>,
+    /// The fields that all its lines have.
+    head: String,
+    /// The other fields of its last line. A check that is repeated gets no second line.
+    last: Mutex<String>,
+    /// See [`Auditor::allow`].
+    is_allowed: AtomicBool,
+}
+
+impl Auditor for Call {
+    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>) {
+        let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
+        let shown = if rejection.is_some() { MAX_REJECTED_KEYS } else { usize::MAX };
+        let keys = needs.iter().filter_map(describe).take(shown);
+        let keys = keys.map(|keys| keys.to_string()).reduce(|all, next| all + "," + &next);
+        for (name, json) in [
+            ("keys", keys.map(|keys| format!("[{keys}]"))),
+            ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
+            ("error", rejection.map(|error| json!(error.to_string()).to_string())),
+        ] {
+            fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
+        }
+        self.write(fields);
+    }
+
+    fn allow(&self) {
+        self.is_allowed.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Call {
+    fn write(&self, fields: String) {
+        let mut last = lock(&self.last);
+        if *last == fields {
+            return;
+        }
+        let line = format!("{{\"ts\":\"{}\",{},{fields}}}\n", now(), self.head);
+        *last = fields;
+        let mut waiting = lock(&self.log.waiting);
+        match waiting.lines.len() < MAX_WAITING_BYTES {
+            true => waiting.lines.push_str(&line),
+            false => waiting.lost += 1,
+        }
+    }
+}
+
+impl Drop for Call {
+    /// Each call gets at least one line.
+    fn drop(&mut self) {
+        if lock(&self.last).is_empty() {
+            let fields = match self.is_allowed.get_mut() {
+                true => r#""allowed":true"#,
+                false => r#""allowed":false,"error":"the call ended before it was checked""#,
+            };
+            self.write(fields.to_owned());
+        }
+    }
+}
+
+struct Writer {
+    path: PathBuf,
+    waiting: Arc<Mutex<Waiting>>,
+    metrics: Arc<Metrics>,
+    /// The number of lost lines that the file does not mention yet.
+    unnoted: u64,
+}
+
+impl Writer {
+    fn run(mut self, stop: &mpsc::Receiver<()>) {
+        while stop.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            self.write();
+        }
+        self.write();
+    }
+
+    fn write(&mut self) {
+        let Waiting { lines, mut lost } = std::mem::take(&mut *lock(&self.waiting));
+        // The write that failed may have ended within a line.
+        let note = || format!("\n{{\"ts\":\"{}\",\"lost\":{}}}\n", now(), self.unnoted);
+        if self.unnoted > 0 && append(&self.path, &note()).is_ok() {
+            self.unnoted = 0;
+        }
+        if !lines.is_empty()
+            && let Err(error) = append(&self.path, &lines)
+        {
+            lost += lines.lines().count() as u64;
+            if self.unnoted == 0 {
+                tracing::error!(%error, "the audit log cannot be written; lines are lost");
+            }
+        }
+        self.metrics.count_lost_audit_lines(lost);
+        self.unnoted += lost;
+    }
+}
+
+/// The file is opened each time, so that it can be rotated by renaming it.
+fn append(path: &Path, text: &str) -> io::Result<()> {
+    let file = File::options().append(true).create(true).mode(0o600).open(path);
+    let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+    written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+fn describe(need: &Need) -> Option<Value> {
+    Some(match need {
+        Need::Root => return None,
+        Need::Keys(access, range) => {
+            let mut keys = json!({ "access": access.name(), "key": shorten(&range.key) });
+            if !range.is_single() {
+                keys["range_end"] = shorten(&range.range_end).into();
+            }
+            keys
+        }
+        Need::LeaseKeys(access, id) => {
+            json!({ "access": access.name(), "lease": format!("{id:x}") })
+        }
+        Need::AllLeaseKeys => json!({ "access": "read", "lease": "all" }),
+    })
+}
+
+/// A key or a name for a log. Bytes that are not printable ASCII are escaped.
+pub fn shorten(text: &[u8]) -> String {
+    let (shown, rest) = text.split_at(text.len().min(MAX_TEXT_BYTES));
+    format!("{}{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
+}
+
+/// The address of a client for a log.
+pub fn address(address: Option<SocketAddr>) -> String {
+    address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
+}
+
+fn now() -> humantime::Rfc3339Timestamp {
+    humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,401 @@
+//! Finds out who makes a gRPC call, and rejects callers who may not use its method.
+//!
+//! ```text
+//!   token, or name in the certificate ─▶ Caller ─▶ the method's row in RULES ─▶ service
+//!                                                                                 │
+//!                     a Client that acts as this caller, and checks the keys ◀────┘
+//! ```
+//!
+//! This happens before the message is read. A client can hold its message back until it has lost
+//! its permission, so each method that needs one checks it again.
+//!
+//! The gateway calls the same services, so the same rules hold there. The pages (`/health`,
+//! `/livez`, `/readyz`, `/version`, `/metrics`) are open to all.
+
+mod audit;
+pub mod jwt;
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use http::{Extensions, HeaderValue, Request, header};
+use kv_statemachine::auth::{AuthError, Caller, Need};
+use tonic::Status;
+
+use super::metrics::Metrics;
+use super::options::Options;
+use super::status;
+use audit::AuditLog;
+use kv_service::Client;
+use kv_service::Error;
+use kv_service::server::{Identity, network};
+
+pub use jwt::{Jwt, JwtError};
+
+/// What a caller needs for a method, while authentication is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rule {
+    /// Nothing. Tokens are ignored.
+    Open,
+    /// No token, or a valid one.
+    Anybody,
+    /// A token or a certificate.
+    User,
+    /// That, and what the text says. The [`Client`] checks this, since it depends on the message.
+    UserWith(&'static str),
+    /// As [`Rule::UserWith`], but each message of the stream is rejected by itself.
+    EachMessage(&'static str),
+    /// The role `root`.
+    Root,
+}
+
+use Rule::{Anybody, EachMessage, Open, Root, User, UserWith};
+
+const BELOW_NAME: Rule = UserWith("read on `NAME/…`, write on its own key and the lease's keys");
+
+/// The rules of all methods, by service. They are those of etcd 3.7. A method without a row needs
+/// the role `root`. A test compares this with the table in `docs/security.md`.
+#[rustfmt::skip]
+const RULES: &[(&str, &[&str], Rule)] = &[
+    ("etcdserverpb.KV", &["Range", "RangeStream"], UserWith("read on the whole range")),
+    ("etcdserverpb.KV", &["Put"], UserWith("write on the key and the lease's keys; read for `prev_kv`")),
+    ("etcdserverpb.KV", &["DeleteRange"], UserWith("write on the whole range; read for `prev_kv`")),
+    ("etcdserverpb.KV", &["Txn"], UserWith("read for comparisons; what the steps of all branches need")),
+    ("etcdserverpb.KV", &["Compact"], Root),
+    ("etcdserverpb.Watch", &["Watch"], EachMessage("read on the whole range, as long as it is open")),
+    ("etcdserverpb.Lease", &["LeaseGrant"], User),
+    ("etcdserverpb.Lease", &["LeaseRevoke", "LeaseKeepAlive"], UserWith("write on the lease's keys")),
+    ("etcdserverpb.Lease", &["LeaseTimeToLive"], UserWith("read on the lease's keys, to list them")),
+    ("etcdserverpb.Lease", &["LeaseLeases"], UserWith("read on the keys of all leases")),
+    ("v3lockpb.Lock", &["Lock"], BELOW_NAME),
+    ("v3lockpb.Lock", &["Unlock"], UserWith("write on the key")),
+    ("v3electionpb.Election", &["Campaign"], BELOW_NAME),
+    ("v3electionpb.Election", &["Proclaim"], UserWith("read on the key, and what a put needs")),
+    ("v3electionpb.Election", &["Resign"], UserWith("read and write on the key")),
+    ("v3electionpb.Election", &["Leader", "Observe"], UserWith("read on `NAME/…`")),
+    ("etcdserverpb.Cluster", &["MemberList"], User),
+    ("etcdserverpb.Cluster", &["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"], Root),
+    ("etcdserverpb.Maintenance", &["Status"], User),
+    ("etcdserverpb.Maintenance", &["Alarm"], UserWith("the role `root`, to raise or clear one")),
+    ("etcdserverpb.Maintenance", &["Defragment", "Hash", "HashKV"], Root),
+    ("etcdserverpb.Maintenance", &["Snapshot", "MoveLeader", "Downgrade"], Root),
+    ("etcdserverpb.Auth", &["Authenticate"], Open),
+    ("etcdserverpb.Auth", &["AuthStatus"], Anybody),
+    ("etcdserverpb.Auth", &["UserGet", "RoleGet"], UserWith("the role `root`, except for its own")),
+    ("etcdserverpb.Auth", &["AuthEnable", "AuthDisable", "UserList", "RoleList"], Root),
+    ("etcdserverpb.Auth", &["UserAdd", "UserDelete", "UserChangePassword"], Root),
+    ("etcdserverpb.Auth", &["UserGrantRole", "UserRevokeRole", "RoleAdd", "RoleDelete"], Root),
+    ("etcdserverpb.Auth", &["RoleGrantPermission", "RoleRevokePermission"], Root),
+    ("balsa.monitor.v1.Monitor", &["Members"], User),
+    ("balsa.monitor.v1.Monitor", &["Prefixes"], Root),
+    ("grpc.health.v1.Health", &["Check", "Watch"], Open),
+    ("grpc.reflection.v1.ServerReflection", &["ServerReflectionInfo"], Open),
+    ("grpc.reflection.v1alpha.ServerReflection", &["ServerReflectionInfo"], Open),
+];
+
+/// The rule of `SERVICE/METHOD`.
+fn rule_of(method: &str) -> Option<Rule> {
+    let (service, method) = method.split_once('/')?;
+    let row = RULES.iter().find(|(name, methods, _)| *name == service && methods.contains(&method));
+    row.map(|(.., rule)| *rule)
+}
+
+/// The other side of a connection. Each request has this in its extensions.
+#[derive(Clone, Debug, Default)]
+pub struct Remote {
+    /// `None` for a Unix socket.
+    pub address: Option<SocketAddr>,
+    /// The common name in its certificate, if that counts as the name of a user.
+    pub user: Option<Arc<str>>,
+}
+
+impl Remote {
+    /// Where a request came from.
+    pub fn of(extensions: &Extensions) -> Remote {
+        extensions.get::<Remote>().cloned().unwrap_or_default()
+    }
+}
+
+/// How many bytes the messages of an [`AnonymousCall`] may have together.
+pub const MAX_ANONYMOUS_BYTES: usize = 8 * 1024;
+/// How many of these calls may be open for one address.
+const MAX_ANONYMOUS_CALLS: usize = 1000;
+
+/// The number of open calls without a user, by address.
+type AnonymousCounts = Arc<Mutex<HashMap<Option<IpAddr>, usize>>>;
+
+/// An open call without a user, such as a login, while authentication is enabled. Anybody can make
+/// such calls. So they have small limits of their own, and cannot use up those of users.
+pub struct AnonymousCall {
+    counts: AnonymousCounts,
+    address: Option<IpAddr>,
+}
+
+impl AnonymousCall {
+    fn begin(counts: &AnonymousCounts, remote: &Remote) -> Result<AnonymousCall, Status> {
+        let address = remote.address.map(|address| network(address.ip()));
+        match counts.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default() {
+            &mut MAX_ANONYMOUS_CALLS => return Err(status::too_many_requests()),
+            count => *count += 1,
+        }
+        Ok(AnonymousCall { counts: Arc::clone(counts), address })
+    }
+}
+
+impl Drop for AnonymousCall {
+    fn drop(&mut self) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count @ 2..) = counts.remove(&self.address) {
+            counts.insert(self.address, count - 1);
+        }
+    }
+}
+
+/// In the extensions of a request: the result of [`Authenticator::admit`].
+#[derive(Clone)]
+struct Admitted(Option<Arc<AnonymousCall>>);
+
+/// Issues and verifies tokens, and checks each call against [`RULES`].
+pub struct Authenticator {
+    client: Client,
+    /// `None` for simple tokens.
+    jwt: Option<Jwt>,
+    audit: Option<Arc<AuditLog>>,
+    metrics: Arc<Metrics>,
+    anonymous: AnonymousCounts,
+}
+
+impl Authenticator {
+    /// # Errors
+    ///
+    /// If the audit log cannot be opened.
+    pub fn new(
+        client: Client,
+        options: &Options,
+        metrics: &Arc<Metrics>,
+    ) -> std::io::Result<Authenticator> {
+        let audit = options.audit_log.as_ref().map(|path| AuditLog::open(path, metrics));
+        let (audit, metrics) = (audit.transpose()?.map(Arc::new), Arc::clone(metrics));
+        Ok(Authenticator {
+            client,
+            jwt: options.jwt.clone(),
+            audit,
+            metrics,
+            anonymous: Arc::default(),
+        })
+    }
+
+    /// Whether there is nothing to find out, check or record for a call. It is anonymous then.
+    pub fn ignores<B>(&self, request: &Request<B>) -> bool {
+        self.audit.is_none()
+            && token_in(request).is_none()
+            && request.extensions().get::<Remote>().is_none_or(|remote| remote.user.is_none())
+            && !self.client.auth_status().is_enabled
+    }
+
+    /// Checks a call, and puts a [`Client`] that acts as its caller into the extensions. The
+    /// gateway does this before it reads any JSON; a second call returns the same result.
+    pub async fn admit<B>(
+        &self,
+        request: &mut Request<B>,
+    ) -> Result<Option<Arc<AnonymousCall>>, Status> {
+        if let Some(Admitted(anonymous)) = request.extensions().get() {
+            return Ok(anonymous.clone());
+        }
+        let mut anonymous = None;
+        if !self.check(request).await? && self.client.auth_status().is_enabled {
+            let remote = Remote::of(request.extensions());
+            anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
+        }
+        request.extensions_mut().insert(Admitted(anonymous.clone()));
+        Ok(anonymous)
+    }
+
+    /// Applies the rule of the method. Returns whether the call has a user.
+    async fn check<B>(&self, request: &mut Request<B>) -> Result<bool, Status> {
+        let uri = request.uri().clone();
+        let method = uri.path().trim_start_matches('/');
+        let rule = rule_of(method).unwrap_or(Root);
+        if rule == Open {
+            return Ok(false);
+        }
+        let (remote, token) = (Remote::of(request.extensions()), token_in(request).cloned());
+        let (mut identity, error) = match self.identify(token, &remote).await {
+            Ok(identity) => (identity, None),
+            Err(error) => {
+                (Identity { token_error: error.auth(), ..Identity::default() }, Some(error))
+            }
+        };
+        let user = identity.caller.name().unwrap_or_default();
+        let (has_name, is_outdated) = (!user.is_empty(), identity.token_error.is_some());
+        let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
+        identity.auditor.clone_from(&auditor);
+        let client = self.client.with_identity(identity);
+        let checked = match (rule, error) {
+            (EachMessage(_), Some(error)) if error.auth().is_some() => Ok(()),
+            (_, Some(error)) => Err(error),
+            (Open | Anybody | EachMessage(_), None) => Ok(()),
+            (User | UserWith(_), None) => client.check(&[]).await,
+            (Root, None) => client.check(&[Need::Root]).await,
+        };
+        let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
+        let status =
+            if is_lock { status::of_lock_error } else { |error: &Error| status::of_error(error) };
+        match (auditor, &checked) {
+            (Some(auditor), Err(error)) => auditor.record(&[], "", Some(error)),
+            (Some(auditor), Ok(())) if matches!(rule, Anybody | User | Root) => auditor.allow(),
+            _ => {}
+        }
+        checked.map_err(|error| status(&error))?;
+        // Some rules admit a JWT whose login has ended. It must not get the limits of users.
+        let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
+        request.extensions_mut().insert(client);
+        Ok(has_user)
+    }
+
+    /// A token has priority over a certificate. While authentication is disabled, an invalid token
+    /// counts as none.
+    async fn identify(
+        &self,
+        token: Option<HeaderValue>,
+        remote: &Remote,
+    ) -> Result<Identity, Error> {
+        if let Some(token) = token {
+            let token = token.to_str().unwrap_or_default();
+            let verified = self.verify(token.strip_prefix("Bearer ").unwrap_or(token)).await;
+            if verified.is_ok() || self.client.auth_status().is_enabled {
+                return verified;
+            }
+        }
+        let user = |name: &str| Caller::User { name: name.to_owned(), auth_revision: None };
+        Ok(Identity::of(remote.user.as_deref().map(user).unwrap_or_default()))
+    }
+
+    async fn verify(&self, token: &str) -> Result<Identity, Error> {
+        let Some(jwt) = &self.jwt else {
+            return self.client.verify_simple_token(token).await.map(Identity::of);
+        };
+        let (name, revision) = jwt.verify(token).ok_or(AuthError::InvalidToken)?;
+        if revision > self.client.auth_status().revision {
+            self.client.catch_up().await?;
+        }
+        let current = self.client.auth_status().revision;
+        // With a revision from the future, a token would outlive changes of the password.
+        if revision > current {
+            return Err(AuthError::InvalidToken.into());
+        }
+        // As in etcd, any change of users or roles outdates a JWT, but only for keys.
+        let token_error = (revision < current).then_some(AuthError::OldRevision);
+        let caller = Caller::User { name, auth_revision: Some(revision) };
+        Ok(Identity { caller, token_error, auditor: None })
+    }
+
+    /// Checks a password, and returns a token.
+    pub async fn login(
+        &self,
+        user: &str,
+        password: &str,
+        remote: &Remote,
+    ) -> Result<String, Status> {
+        if self.jwt.as_ref().is_some_and(|jwt| !jwt.can_sign())
+            && self.client.auth_status().is_enabled
+        {
+            return Err(Status::unknown("auth: token signing attempted with verify-only key"));
+        }
+        let method = "etcdserverpb.Auth/Authenticate";
+        let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
+        let token = loop {
+            match self.issue_token(user, password, remote).await {
+                // The password was changed while it was being checked.
+                Err(error) if error.auth() == Some(AuthError::OldRevision) => {}
+                token => break token,
+            }
+        };
+        let error = token.as_ref().err();
+        if let Some(AuthError::LoginFailed | AuthError::NoPassword) = error.and_then(Error::auth) {
+            self.metrics.count_failed_login();
+            let (user, from) = (audit::shorten(user.as_bytes()), audit::address(remote.address));
+            tracing::warn!(user, from, "invalid authentication was requested");
+        }
+        if let Some(auditor) = auditor {
+            auditor.record(&[], "", error);
+        }
+        token.map_err(|error| status::of_error(&error))
+    }
+
+    async fn issue_token(
+        &self,
+        user: &str,
+        password: &str,
+        remote: &Remote,
+    ) -> Result<String, Error> {
+        let address = remote.address.map(|address| address.ip());
+        match (self.client.check_password(user, password, address).await?, self.jwt.clone()) {
+            (Caller::User { name, auth_revision: Some(revision) }, Some(jwt)) => {
+                // With RSA this takes milliseconds.
+                let signed = tokio::task::spawn_blocking(move || jwt.sign(&name, revision)).await;
+                signed
+                    .map_err(|_| Error::Stopped)?
+                    .map_err(|error| Error::Storage(error.to_string()))
+            }
+            (caller, _) => self.client.issue_simple_token(caller).await,
+        }
+    }
+}
+
+fn token_in<B>(request: &Request<B>) -> Option<&HeaderValue> {
+    static TOKEN: http::HeaderName = http::HeaderName::from_static("token");
+    request.headers().get(&TOKEN).or_else(|| request.headers().get(header::AUTHORIZATION))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn each_method_has_exactly_one_row() {
+        let mut methods = BTreeSet::new();
+        for files in [
+            proto::FILE_DESCRIPTOR_SET,
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ] {
+            let pool = DescriptorPool::decode(files).expect("they are valid");
+            // That package is served on the port for peers only.
+            for service in pool.services().filter(|it| it.package_name() != "balsa.raft.v1") {
+                methods.extend(
+                    service.methods().map(|it| format!("{}/{}", service.full_name(), it.name())),
+                );
+            }
+        }
+        let missing: Vec<_> = methods.iter().filter(|method| rule_of(method).is_none()).collect();
+        assert!(missing.is_empty(), "no rows for {missing:?}");
+        assert_eq!(RULES.iter().map(|(_, names, _)| names.len()).sum::<usize>(), methods.len());
+    }
+
+    #[test]
+    fn the_documentation_has_the_table() {
+        let row = |(service, methods, rule): &(&str, &[&str], Rule)| {
+            let needs = match rule {
+                Open | Anybody => "nothing",
+                User => "a user",
+                UserWith(text) | EachMessage(text) => text,
+                Root => "the role `root`",
+            };
+            format!(
+                "| {} | {} | {needs} |\n",
+                service.trim_start_matches("etcdserverpb."),
+                methods.join(", ")
+            )
+        };
+        let table: String = RULES.iter().map(row).collect();
+        let page = std::fs::read_to_string("../../docs/security.md").expect("it is there");
+        assert!(page.contains(&table), "docs/security.md must have:\n{table}");
+    }
+}

@@ -1,0 +1,555 @@
+//! Connections of clients, over HTTP/1 or HTTP/2.
+//!
+//! Time limits ensure that a slow, silent or disconnected client does not hold resources forever.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use bytes::{Buf as _, BytesMut};
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use raft_net::listener::{Connection, has_data, remote_address, socket_of};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
+use tower_service::Service as _;
+
+use crate::access::OverTls;
+use crate::admission::{RenewalStreams, UnreadBytes};
+use crate::auth::Remote;
+use crate::metrics::Metrics;
+use crate::options::Options;
+
+/// The operating system probes a silent connection after this time, and again at this interval.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// How many bytes a client may send on one HTTP/2 connection before the services have read them.
+///
+/// This also limits the number of small messages: `h2` closes a connection with more than one unread
+/// message for each 512 bytes. By default these are 2,000. So a client that opens more watches at
+/// the same time, perhaps after it has lost its connection, would lose it again and again.
+const UNREAD_REQUEST_BYTES: u32 = 16 << 20;
+
+/// Handles the connections of one socket.
+#[derive(Clone)]
+pub struct ConnectionHandler {
+    builder: Builder<TokioExecutor>,
+    router: Router,
+    head_timeout: Duration,
+    min_ping_interval: Duration,
+    has_cert_users: bool,
+    metrics: Arc<Metrics>,
+    stop: CancellationToken,
+}
+
+impl ConnectionHandler {
+    /// Serves the router until `stop` is cancelled.
+    pub fn new(
+        router: Router,
+        options: &Options,
+        metrics: &Arc<Metrics>,
+        stop: &CancellationToken,
+    ) -> ConnectionHandler {
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            .header_read_timeout(options.head_timeout)
+            // As in etcd, since some clients compare header names case-sensitively.
+            .title_case_headers(true);
+        let sends_pings = !options.keepalive_interval.is_zero();
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(options.concurrent_streams)
+            .initial_connection_window_size(UNREAD_REQUEST_BYTES)
+            .keep_alive_interval(sends_pings.then_some(options.keepalive_interval))
+            .keep_alive_timeout(options.keepalive_timeout);
+        ConnectionHandler {
+            builder,
+            router,
+            head_timeout: options.head_timeout,
+            min_ping_interval: options.keepalive_min_time,
+            has_cert_users: options.has_cert_users,
+            metrics: Arc::clone(metrics),
+            stop: stop.clone(),
+        }
+    }
+
+    /// Serves a connection until it ends. After the stop, only open requests are answered.
+    pub async fn serve(self, mut stream: Connection) {
+        let started = tokio::select! {
+            started = timeout(self.head_timeout, has_data(&mut stream)) => started,
+            () = self.stop.cancelled() => return,
+        };
+        // The client disconnected, or sent nothing in time.
+        if started != Ok(true) || enable_keepalive(&stream).is_err() {
+            return;
+        }
+        let (router, unread) = (self.router, Arc::<UnreadBytes>::default());
+        let renewals = RenewalStreams::default();
+        let is_tls = matches!(stream, Either::Right(_));
+        let user = match &stream {
+            Either::Right(stream) if self.has_cert_users => stream.common_name().map(Arc::from),
+            _ => None,
+        };
+        let remote = Remote { address: remote_address(socket_of(&stream)), user };
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(Arc::clone(&unread));
+            request.extensions_mut().insert(renewals.clone());
+            request.extensions_mut().insert(remote.clone());
+            if is_tls {
+                request.extensions_mut().insert(OverTls);
+            }
+            router.clone().call(request)
+        });
+        let (alive, closed) = oneshot::channel();
+        let stream = ClientStream::new(stream, self.min_ping_interval).signal_end(alive);
+        let ended = {
+            let stream = TokioIo::new(stream);
+            let connection = self.builder.serve_connection_with_upgrades(stream, service);
+            let mut connection = std::pin::pin!(connection);
+            tokio::select! {
+                ended = connection.as_mut() => ended,
+                () = self.stop.cancelled() => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
+            }
+        };
+        if let Err(error) = ended {
+            self.metrics.count_broken_connection();
+            tracing::debug!(error, "connection broken");
+        }
+        // A WebSocket continues after its HTTP request, and counts as a connection until it ends.
+        let _ = closed.await;
+    }
+}
+
+fn enable_keepalive(connection: &Connection) -> io::Result<()> {
+    use rustix::net::sockopt;
+    if let Either::Left(stream) = socket_of(connection) {
+        sockopt::set_socket_keepalive(stream, true)?;
+        sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
+        sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)?;
+    }
+    Ok(())
+}
+
+/// The maximum number of buffered bytes.
+const BUFFER_BYTES: usize = 16 * 1024;
+/// Larger writes are not buffered, since copying them costs more than it saves.
+const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
+
+/// A stream that buffers small writes, and writes them together after all tasks that are ready have
+/// run.
+///
+/// When a batch of commands is applied, many requests are answered at the same time. Each of them
+/// is a task that passes its answer to the connection. Without the buffer, the connection would run
+/// after each of them and write the answers one by one. That would cost more CPU time than the rest
+/// of the requests.
+///
+/// So a flush returns success before the bytes are written. It wakes the task, and the next poll
+/// writes them. This works only for the task of a connection, which reads or flushes at every poll,
+/// and shuts the stream down at its end.
+///
+/// It also closes the connection of a client that exceeds its [`PingLimit`].
+#[derive(Debug)]
+pub struct ClientStream<S> {
+    inner: S,
+    buffer: BytesMut,
+    /// Whether there was a flush since the last write of the buffer.
+    is_due: bool,
+    /// Whether the connection uses HTTP/1. It has one answer at a time, so a flush writes it at
+    /// once.
+    is_http1: bool,
+    pings: PingLimit,
+    /// Dropped with the stream.
+    _alive: Option<oneshot::Sender<()>>,
+}
+
+impl<S> ClientStream<S> {
+    /// `min_ping_interval` is the minimum interval between pings of the client.
+    pub fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
+        let pings = PingLimit::new(min_ping_interval);
+        let (buffer, is_due, is_http1) = Default::default();
+        ClientStream { inner, buffer, is_due, is_http1, pings, _alive: None }
+    }
+
+    /// Drops the sender when the stream ends.
+    pub fn signal_end(self, alive: oneshot::Sender<()>) -> ClientStream<S> {
+        ClientStream { _alive: Some(alive), ..self }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> ClientStream<S> {
+    /// Returns the buffer if a write of this length goes there; `None` if it is too large. Before
+    /// that, a buffer without enough space is written.
+    fn poll_reserve(
+        &mut self,
+        context: &mut Context<'_>,
+        length: usize,
+    ) -> Poll<io::Result<Option<&mut BytesMut>>> {
+        if self.buffer.len() + length > BUFFER_BYTES || length > LARGE_WRITE_BYTES {
+            ready!(self.poll_write_buffer(context))?;
+        }
+        Poll::Ready(Ok((length <= LARGE_WRITE_BYTES).then_some(&mut self.buffer)))
+    }
+
+    /// Writes the buffer to the connection.
+    fn poll_write_buffer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffer.is_empty() {
+            let written = Pin::new(&mut self.inner).poll_write(context, &self.buffer);
+            match ready!(written)? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.buffer.advance(written),
+            }
+        }
+        // This frees the memory, so that idle connections need none.
+        self.buffer = BytesMut::new();
+        // TLS keeps what the socket did not take, until a flush.
+        ready!(Pin::new(&mut self.inner).poll_flush(context))?;
+        self.is_due = false;
+        if self.pings.is_exceeded() {
+            // Only complete frames were written so far. If this one cannot be written immediately,
+            // the client does not get the reason.
+            let _ = Pin::new(&mut self.inner).poll_write(context, TOO_MANY_PINGS);
+            return Poll::Ready(Err(io::Error::other("the client pings too often")));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_due
+            && let Poll::Ready(Err(error)) = self.poll_write_buffer(context)
+        {
+            return Poll::Ready(Err(error));
+        }
+        Pin::new(&mut self.inner).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.is_http1 |= bytes.starts_with(b"HTTP/1.");
+        let written = match ready!(self.poll_reserve(context, bytes.len()))? {
+            Some(buffer) => {
+                buffer.extend_from_slice(bytes);
+                bytes.len()
+            }
+            None => ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?,
+        };
+        self.pings.on_write(&bytes[..written]);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let [bytes] = slices {
+            return self.poll_write(context, bytes);
+        }
+        // Answers to pings are always written as one slice.
+        self.pings.reset();
+        self.is_http1 |= slices.first().is_some_and(|slice| slice.starts_with(b"HTTP/1."));
+        let length = slices.iter().map(|slice| slice.len()).sum();
+        if let Some(buffer) = ready!(self.poll_reserve(context, length))? {
+            slices.iter().for_each(|slice| buffer.extend_from_slice(slice));
+            return Poll::Ready(Ok(length));
+        }
+        Pin::new(&mut self.inner).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_http1 && !self.buffer.is_empty() && !self.is_due {
+            self.is_due = true;
+            context.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        self.poll_write_buffer(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_write_buffer(context))?;
+        Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
+
+/// The head of an answer to a ping: length, type and flag (RFC 9113, 6.7).
+const PONG_HEAD: &[u8] = &[0, 0, 8, 6, 1];
+/// The length of the whole answer, in bytes.
+const PONG_BYTES: usize = 17;
+/// How many pings may come too early while nothing else is sent.
+const EARLY_PINGS: u32 = 2;
+
+/// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
+/// look for (RFC 9113, 6.8).
+pub const TOO_MANY_PINGS: &[u8] =
+    b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
+
+/// Limits how often a client may send HTTP/2 PING frames while the server sends it nothing else
+/// (`--grpc-keepalive-min-time`). As in etcd, a client that pings more often gets an error and is
+/// disconnected; then it halves its rate. hyper answers pings itself and has no such setting, so
+/// this counts the answers in the data that it writes.
+#[derive(Debug)]
+pub struct PingLimit {
+    min_interval: Duration,
+    last: Option<Instant>,
+    early: u32,
+}
+
+impl PingLimit {
+    /// `min_interval` is the minimum time between two pings.
+    pub fn new(min_interval: Duration) -> PingLimit {
+        PingLimit { min_interval, last: None, early: 0 }
+    }
+
+    /// To be called when other data is written to the client. Clients may ping while they receive
+    /// data, to measure the connection.
+    pub fn reset(&mut self) {
+        (self.last, self.early) = (None, 0);
+    }
+
+    /// To be called for all bytes that are written to the client.
+    pub fn on_write(&mut self, bytes: &[u8]) {
+        let is_answer = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
+        if !bytes.chunks(PONG_BYTES).all(is_answer) {
+            return self.reset();
+        }
+        let now = Instant::now();
+        let last = self.last.replace(now);
+        if last.is_some_and(|last| now.duration_since(last) < self.min_interval) {
+            self.early += 1;
+        }
+    }
+
+    /// Whether to disconnect the client. If so, the last written frame is complete.
+    pub fn is_exceeded(&self) -> bool {
+        self.early > EARLY_PINGS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Wake, Waker};
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    /// A stream that records each write.
+    #[derive(Default)]
+    struct Writes(Vec<Vec<u8>>);
+
+    impl AsyncWrite for Writes {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.0.push(bytes.to_vec());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    /// Counts how often a task was woken.
+    #[derive(Default)]
+    struct Wakes(AtomicUsize);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn is_done<T>(poll: Poll<io::Result<T>>) -> bool {
+        matches!(poll, Poll::Ready(Ok(_)))
+    }
+
+    #[test]
+    fn writes_before_the_next_poll_are_written_together() {
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(wakes.clone());
+        let context = &mut Context::from_waker(&waker);
+        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = Pin::new(&mut stream);
+        assert!(is_done(stream.as_mut().poll_write(context, b"a")));
+        assert!(is_done(stream.as_mut().poll_flush(context)));
+        assert_eq!(
+            wakes.0.load(Ordering::Relaxed),
+            1,
+            "without a wake-up the buffer would stay unwritten"
+        );
+        let parts = [IoSlice::new(b"b"), IoSlice::new(b"c")];
+        assert!(is_done(stream.as_mut().poll_write_vectored(context, &parts)));
+        assert!(stream.inner.0.is_empty());
+        assert!(is_done(stream.as_mut().poll_flush(context)));
+        assert_eq!(stream.inner.0, [b"abc"]);
+        assert!(is_done(stream.as_mut().poll_flush(context)));
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "there was nothing to flush");
+    }
+
+    #[test]
+    fn a_large_write_flushes_the_buffer_first() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = Pin::new(&mut stream);
+        let large = vec![7; LARGE_WRITE_BYTES + 1];
+        assert!(is_done(stream.as_mut().poll_write(context, b"small")));
+        assert!(is_done(stream.as_mut().poll_write(context, &large)));
+        assert_eq!(stream.inner.0, [b"small".to_vec(), large]);
+    }
+
+    #[test]
+    fn the_buffer_has_a_size_limit() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = Pin::new(&mut stream);
+        for _ in 0..100 {
+            assert!(is_done(stream.as_mut().poll_write(context, &[1; 1000])));
+            assert!(stream.buffer.len() <= BUFFER_BYTES);
+        }
+        assert_eq!(stream.inner.0.len(), 6);
+        assert!(stream.inner.0.iter().all(|write| write.len() > BUFFER_BYTES - 1000));
+    }
+
+    #[test]
+    fn a_shutdown_writes_the_buffer() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = Pin::new(&mut stream);
+        assert!(is_done(stream.as_mut().poll_write(context, b"bye")));
+        assert!(is_done(stream.as_mut().poll_shutdown(context)));
+        assert_eq!(stream.inner.0, [b"bye"]);
+    }
+
+    #[tokio::test]
+    async fn all_bytes_arrive_in_order_at_a_slow_reader() {
+        let (mut reader, writer) = duplex(700);
+        let sizes =
+            [1, 300, LARGE_WRITE_BYTES, LARGE_WRITE_BYTES + 1, 5, 4000, BUFFER_BYTES + 3, 0, 9];
+        let sent: Vec<u8> = (0..20 * sizes.iter().sum::<usize>()).map(|at| at as u8).collect();
+        let expected = sent.clone();
+        let writing = tokio::spawn(async move {
+            let mut writer = ClientStream::new(writer, Duration::ZERO);
+            let mut left = &sent[..];
+            for size in sizes.iter().cycle().take(20 * sizes.len()) {
+                let (piece, rest) = left.split_at(*size);
+                writer.write_all(piece).await.expect("the reader is open");
+                writer.flush().await.expect("the reader is open");
+                left = rest;
+            }
+            writer.shutdown().await.expect("the reader is open");
+        });
+        let mut received = Vec::new();
+        reader.read_to_end(&mut received).await.expect("it ends");
+        writing.await.expect("it does not panic");
+        assert!(received == expected);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_pings_too_often_gets_the_reason() {
+        let answer = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
+        let (mut client, server) = duplex(4096);
+        let mut server = ClientStream::new(server, Duration::from_secs(3600));
+        for _ in 0..4 {
+            server.write_all(&answer).await.expect("it is buffered");
+        }
+        server.shutdown().await.expect_err("the client pings too often");
+        drop(server);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.expect("it ends");
+        assert_eq!(received, [&answer.repeat(4), TOO_MANY_PINGS].concat());
+    }
+
+    #[tokio::test]
+    async fn a_read_writes_the_buffer_first() {
+        let (mut client, server) = duplex(64);
+        let serving = tokio::spawn(async move {
+            // Like TLS, this stream has a buffer of its own.
+            let mut server = ClientStream::new(tokio::io::BufWriter::new(server), Duration::ZERO);
+            server.write_all(b"welcome").await.expect("the client is there");
+            server.flush().await.expect("the client is there");
+            let mut bytes = [0; 8];
+            poll_fn(|context| {
+                let mut buffer = ReadBuf::new(&mut bytes);
+                Pin::new(&mut server).poll_read(context, &mut buffer)
+            })
+            .await
+        });
+        let mut received = [0; 7];
+        client.read_exact(&mut received).await.expect("the data arrives without a request");
+        assert_eq!(&received, b"welcome");
+        drop(client);
+        serving.await.expect("it does not panic").expect("the end is no error");
+    }
+
+    const PONG: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
+    const DATA: &[u8] = &[0, 0, 1, 0, 0, 0, 0, 0, 1, 9];
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Whether the limit is exceeded after each of these writes.
+    fn exceeded_after_each(min_interval: Duration, writes: &[&[u8]]) -> Vec<bool> {
+        let mut limit = PingLimit::new(min_interval);
+        let exceeds = |bytes: &&[u8]| {
+            limit.on_write(bytes);
+            limit.is_exceeded()
+        };
+        writes.iter().map(exceeds).collect()
+    }
+
+    #[test]
+    fn the_third_early_ping_exceeds_the_limit() {
+        assert_eq!(exceeded_after_each(HOUR, &[PONG; 4]), [false, false, false, true]);
+        assert_eq!(exceeded_after_each(Duration::ZERO, &[PONG; 4]), [false; 4], "none is early");
+    }
+
+    #[test]
+    fn a_client_may_ping_while_it_receives_data() {
+        assert_eq!(exceeded_after_each(HOUR, &[PONG, PONG, PONG, DATA].repeat(5)), [false; 20]);
+        let together = [DATA, PONG].concat();
+        assert_eq!(exceeded_after_each(HOUR, &[&together[..]; 9]), [false; 9]);
+    }
+
+    #[test]
+    fn the_goaway_frame_is_valid() {
+        assert_eq!(TOO_MANY_PINGS.len(), 9 + usize::from(TOO_MANY_PINGS[2]));
+        assert_eq!(TOO_MANY_PINGS[3], 7, "GOAWAY");
+        assert_eq!(TOO_MANY_PINGS[13..17], [0, 0, 0, 0xb], "ENHANCE_YOUR_CALM");
+    }
+}

@@ -1,0 +1,329 @@
+//! The client of etcd's v3 discovery. The initial members of a cluster find each other through another
+//! cluster of etcd or Balsa, the discovery service.
+//!
+//! ```text
+//!   /_etcd/registry/TOKEN/_config/size   3             put by the operator
+//!   /_etcd/registry/TOKEN/members/ID     NAME=URL,…    put by each initial member
+//! ```
+//!
+//! The initial members are the first members by the revision that created their keys. So all of them get
+//! the same list, also if too many register at the same time.
+
+use std::time::Duration;
+
+use proto::etcdserverpb::auth_client::AuthClient;
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
+use proto::mvccpb::KeyValue;
+use raft_net::grpc::{Options, connect_as_client};
+use raft_net::tls::Tls;
+use raft_net::{Backoff, PeerAddress};
+use tokio::time::{sleep, timeout};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use raft_replica::membership::member_id;
+
+/// The pause between two readings of the members, while some are missing.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The first and the longest pause after all endpoints have failed.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LONGEST_RETRY: Duration = Duration::from_secs(16);
+
+/// A discovery service, and the cluster that is founded through it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiscoveryService {
+    /// The client ports of the service. There must be one at least.
+    pub endpoints: Vec<PeerAddress>,
+    /// Names the new cluster in the service, and is its cluster token.
+    pub token: String,
+    /// The name and the password of a user of the service.
+    pub user: Option<(String, String)>,
+    /// The time limit for a connection.
+    pub dial_timeout: Duration,
+    /// The time limit for a request.
+    pub request_timeout: Duration,
+}
+
+/// Why a node cannot found a cluster through a discovery service. The texts begin as in etcd.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DiscoveryError {
+    /// The key with this name is missing.
+    #[error("discovery: size key not found: put the number of initial members at {0}")]
+    SizeNotFound(String),
+    /// The key with this name has no positive number.
+    #[error("discovery: size key is bad: put the number of initial members at {0}")]
+    BadSize(String),
+    /// This number of other members has registered before.
+    #[error(
+        "discovery: cluster is full: {0} other members have registered with this token. For a new \
+         cluster, use a new token. To join theirs, add this member to it (kvctl member add), and \
+         start it without the flags for discovery"
+    )]
+    Full(usize),
+    /// The only initial member was registered before this start.
+    #[error(
+        "discovery: this member has founded a cluster with this token before, but its data directory \
+         is empty. It would found a second one with the same id. To join the first, add the member \
+         again (kvctl member add). For a new cluster, use a new token"
+    )]
+    BootstrappedBefore,
+    /// Two registrations have the name of one member.
+    #[error(
+        "discovery: the member {name} is registered with other peer URLs, at {key}. Give each \
+         member its own name. If those URLs are wrong and no cluster was founded, delete that key. \
+         Or use a new token for all members"
+    )]
+    DuplicateName {
+        /// The name.
+        name: String,
+        /// The key of the other registration.
+        key: String,
+    },
+    /// The service does not accept the user.
+    #[error("discovery: the login is rejected: {0}")]
+    Login(String),
+}
+
+impl DiscoveryService {
+    /// Registers a member, and waits for all initial members. Returns the peer URLs of each of the others,
+    /// as they registered them. While the service cannot be used, this is logged and tried again,
+    /// without a limit. A member that has other initial members may register again, as after a restart.
+    ///
+    /// # Errors
+    ///
+    /// See [`DiscoveryError`].
+    pub async fn join(
+        &self,
+        tls: Option<Tls>,
+        name: &str,
+        peer_urls: &[String],
+    ) -> Result<Vec<Vec<String>>, DiscoveryError> {
+        let limit = self.dial_timeout;
+        let options =
+            Options { tls, connect_timeout: limit, handshake_timeout: limit, ..Options::default() };
+        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut has_sent_own = false;
+        loop {
+            for endpoint in &self.endpoints {
+                match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
+                    Ok(others) => return Ok(others),
+                    Err(Failure::Final(error)) => return Err(error),
+                    Err(Failure::Passing(error)) => {
+                        let endpoint = endpoint.url();
+                        tracing::warn!(endpoint, error, "retry connecting to discovery service");
+                    }
+                }
+            }
+            sleep(backoff.next_pause()).await;
+        }
+    }
+
+    async fn join_at(
+        &self,
+        endpoint: &PeerAddress,
+        options: &Options,
+        name: &str,
+        peer_urls: &[String],
+        has_sent_own: &mut bool,
+    ) -> Result<Vec<Vec<String>>, Failure> {
+        let channel = connect_as_client(endpoint, options).await.map_err(passing)?;
+        let mut session = Session { channel, token: None, limit: self.request_timeout };
+        if let Some((user, password)) = &self.user {
+            session.log_in(user, password).await?;
+        }
+        let prefix = format!("/_etcd/registry/{}", self.token.trim_matches('/'));
+        let size_key = format!("{prefix}/_config/size");
+        let size = parse_size(&session.range(&size_key, "").await?, size_key)?;
+        // `0` is the character after `/`.
+        let (members, members_end) = (format!("{prefix}/members/"), format!("{prefix}/members0"));
+        let own_key = format!("{members}{:x}", member_id(peer_urls, &self.token));
+        let mut logged = None;
+        loop {
+            let registered = session.range(&members, &members_end).await?;
+            check_name(&registered, name, &own_key)?;
+            let (has_own, others) = initial_members(registered, size, &own_key)?;
+            // With more initial members, the others reject a member that has lost its data directory.
+            if has_own && size == 1 && !*has_sent_own {
+                return Err(DiscoveryError::BootstrappedBefore.into());
+            }
+            if !has_own {
+                *has_sent_own = true;
+                let urls: Vec<_> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
+                session.put(&own_key, urls.join(",")).await?;
+            }
+            let found = others.len() + 1;
+            if has_own && found == size {
+                return Ok(others);
+            }
+            if logged.replace(found) != Some(found) {
+                tracing::info!(size, found, "waiting for peers from discovery service");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Why an attempt has failed.
+enum Failure {
+    /// Another attempt would have the same result.
+    Final(DiscoveryError),
+    /// Another attempt may succeed.
+    Passing(String),
+}
+
+impl From<DiscoveryError> for Failure {
+    fn from(error: DiscoveryError) -> Failure {
+        Failure::Final(error)
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Failure {
+        Failure::Passing(format!("{:?}: {}", status.code(), status.message()))
+    }
+}
+
+fn passing(error: impl ToString) -> Failure {
+    Failure::Passing(error.to_string())
+}
+
+/// A connection to the service.
+struct Session {
+    channel: Channel,
+    /// The token of the login.
+    token: Option<AsciiMetadataValue>,
+    /// The time limit for a request.
+    limit: Duration,
+}
+
+impl Session {
+    async fn log_in(&mut self, name: &str, password: &str) -> Result<(), Failure> {
+        let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+        match self.answer(AuthClient::new(self.channel.clone()).authenticate(request)).await {
+            Ok(answer) => self.token = Some(answer.token.parse().map_err(passing)?),
+            // Authentication is not enabled.
+            Err(status) if status.code() == Code::FailedPrecondition => {}
+            Err(status) if status.code() == Code::InvalidArgument => {
+                return Err(DiscoveryError::Login(status.message().to_owned()).into());
+            }
+            Err(status) => return Err(status.into()),
+        }
+        Ok(())
+    }
+
+    async fn range(&self, key: &str, end: &str) -> Result<Vec<KeyValue>, Status> {
+        let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+        let request = self.request(RangeRequest { key, range_end, ..RangeRequest::default() });
+        Ok(self.answer(KvClient::new(self.channel.clone()).range(request)).await?.kvs)
+    }
+
+    async fn put(&self, key: &str, value: String) -> Result<(), Status> {
+        let (key, value) = (key.to_owned().into(), value.into());
+        let request = self.request(PutRequest { key, value, ..PutRequest::default() });
+        self.answer(KvClient::new(self.channel.clone()).put(request)).await.map(drop)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
+    async fn answer<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let late = |_| Status::deadline_exceeded(format!("no answer within {:?}", self.limit));
+        timeout(self.limit, call).await.map_err(late)?.map(Response::into_inner)
+    }
+}
+
+/// The number of initial members, from what was found at `key`.
+fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> {
+    let Some(found) = found.first() else { return Err(DiscoveryError::SizeNotFound(key)) };
+    let size = String::from_utf8_lossy(&found.value).parse().ok();
+    size.filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(key))
+}
+
+/// Rejects a name that was registered earlier with other URLs. A member whose URL was corrected
+/// would otherwise be two initial members, of which one never runs.
+fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
+    let prefix = format!("{name}=");
+    let namesakes = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
+    match namesakes.min_by_key(|member| member.create_revision) {
+        Some(first) if first.key != own_key.as_bytes() => Err(DiscoveryError::DuplicateName {
+            name: name.to_owned(),
+            key: String::from_utf8_lossy(&first.key).into_owned(),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Whether this member is among the first `size` that have registered, and the URLs of the others
+/// among them. As in etcd, a value that is not of the form `name=url` does not count.
+fn initial_members(
+    mut registered: Vec<KeyValue>,
+    size: usize,
+    own_key: &str,
+) -> Result<(bool, Vec<Vec<String>>), DiscoveryError> {
+    registered.retain(|member| member.value.contains(&b'='));
+    registered.sort_by_key(|member| member.create_revision);
+    registered.truncate(size);
+    let others = registered.iter().filter(|member| member.key != own_key.as_bytes());
+    let urls = |member: &KeyValue| -> Vec<String> {
+        let url = |part: &str| part.split_once('=').map_or(part, |(_, url)| url).trim().to_owned();
+        String::from_utf8_lossy(&member.value).split(',').map(url).collect()
+    };
+    let others: Vec<_> = others.map(urls).collect();
+    if others.len() == size {
+        return Err(DiscoveryError::Full(size));
+    }
+    Ok((others.len() < registered.len(), others))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(key: &'static str, value: &'static str, create_revision: i64) -> KeyValue {
+        KeyValue { key: key.into(), value: value.into(), create_revision, ..KeyValue::default() }
+    }
+
+    #[test]
+    fn the_size_is_a_positive_number() {
+        let size = |value| parse_size(&[entry("k", value, 1)], "k".to_owned());
+        assert_eq!(size("3"), Ok(3));
+        for value in ["0", "-1", "three", ""] {
+            assert_eq!(size(value), Err(DiscoveryError::BadSize("k".to_owned())), "{value}");
+        }
+        let missing = DiscoveryError::SizeNotFound("k".to_owned());
+        assert_eq!(parse_size(&[], "k".to_owned()), Err(missing));
+    }
+
+    #[test]
+    fn a_name_is_registered_once() {
+        let registered = [entry("typo", "n1=http://a:2390", 5)];
+        let rejected = DiscoveryError::DuplicateName { name: "n1".into(), key: "typo".into() };
+        assert_eq!(check_name(&registered, "n1", "corrected"), Err(rejected));
+        assert_eq!(check_name(&registered, "n1", "typo"), Ok(()), "it may register again");
+        assert_eq!(check_name(&registered, "n", "other"), Ok(()));
+    }
+
+    #[test]
+    fn the_members_that_registered_first_are_the_initial_members() {
+        let registered = || {
+            let members = [("a", "a=1", 9), ("b", "b=2,b=3", 5), ("c", "c=4", 7), ("d", "junk", 1)];
+            members.map(|(key, value, revision)| entry(key, value, revision)).to_vec()
+        };
+        let b = vec!["2".to_owned(), "3".to_owned()];
+        assert_eq!(initial_members(registered(), 2, "c"), Ok((true, vec![b])));
+        assert_eq!(initial_members(registered(), 2, "a"), Err(DiscoveryError::Full(2)));
+        assert_eq!(initial_members(registered(), 3, "e"), Err(DiscoveryError::Full(3)));
+        let (has_own, others) = initial_members(registered(), 4, "e").expect("one place is free");
+        assert_eq!((has_own, others.len()), (false, 3));
+    }
+}

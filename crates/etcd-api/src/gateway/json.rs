@@ -1,0 +1,555 @@
+//! Protobuf messages as JSON, in etcd's form: fields have the names of the `.proto` files, 64-bit
+//! integers are strings, `bytes` are base64, and fields with default values are left out.
+
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use axum::body::{Body, BodyDataStream};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::StreamExt as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{DecodeError, Message as _};
+use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use crate::admission::{OpenRequests, Overloaded, RequestLimits, RequestPermit};
+use crate::status;
+
+/// Larger messages are converted where this delays no other client.
+const LARGE_BYTES: usize = 64 * 1024;
+
+/// Runs a conversion of this many bytes. If it takes long, other tasks move to another thread.
+fn convert<T>(bytes: usize, conversion: impl FnOnce() -> T) -> T {
+    if bytes > LARGE_BYTES { tokio::task::block_in_place(conversion) } else { conversion() }
+}
+
+/// The limits for the JSON of requests.
+#[derive(Clone, Debug)]
+pub struct JsonLimits {
+    /// The maximum size of one message, in bytes of JSON.
+    pub message_bytes: usize,
+    /// The limits for all requests together.
+    pub requests: RequestLimits,
+    /// Where requests are counted.
+    pub open: Arc<OpenRequests>,
+    /// The large messages that may be converted at the same time. A conversion may need 80 times
+    /// the size of the JSON.
+    pub conversions: Arc<Semaphore>,
+}
+
+/// Reads JSON objects, one after another, from the body of a request. Space between them is
+/// ignored.
+///
+/// A large object counts as an open request until it is converted. The gRPC service counts the
+/// message after that.
+pub struct JsonMessages {
+    body: BodyDataStream,
+    kind: MessageDescriptor,
+    limits: JsonLimits,
+    /// The beginning of the next object.
+    received: BytesMut,
+    end: ObjectEnd,
+    permit: Option<Arc<RequestPermit>>,
+    /// When the next object must have arrived; `None` while a stream may be silent.
+    deadline: Option<Instant>,
+}
+
+impl JsonMessages {
+    /// Reads messages of a kind. A stream may wait before each message, but not within one.
+    pub fn new(
+        body: Body,
+        kind: MessageDescriptor,
+        limits: JsonLimits,
+        is_stream: bool,
+    ) -> JsonMessages {
+        let deadline = (!is_stream).then(|| Instant::now() + limits.requests.send_timeout);
+        JsonMessages {
+            body: body.into_data_stream(),
+            kind,
+            limits,
+            received: BytesMut::new(),
+            end: ObjectEnd::default(),
+            permit: None,
+            deadline,
+        }
+    }
+
+    /// The next message in the encoding of protobuf; `None` at the end of the body. If the future
+    /// is dropped, a message may be lost.
+    ///
+    /// # Errors
+    ///
+    /// If the JSON is invalid or too large, arrives too slowly, or if too many requests are open.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let length = loop {
+            if let Some(length) = self.end.find(&self.received)? {
+                break length;
+            }
+            if self.end.has_begun() {
+                let timeout = self.limits.requests.send_timeout;
+                self.deadline.get_or_insert_with(|| Instant::now() + timeout);
+            } else {
+                // Only space has arrived. A stream may be silent after it.
+                self.received.clear();
+                (self.end, self.permit) = (ObjectEnd::default(), None);
+            }
+            if self.received.len() > self.limits.message_bytes {
+                return Err(self.reject_large().await);
+            }
+            match self.read().await? {
+                Some(data) => self.add(&data)?,
+                None if self.received.is_empty() => return Ok(None),
+                None => return Err(incomplete()),
+            }
+        };
+        let json = self.received.split_to(length);
+        (self.end, self.deadline) = (ObjectEnd::default(), None);
+        let _turn = if length > LARGE_BYTES {
+            Some(self.limits.conversions.acquire().await.expect("it is never closed"))
+        } else {
+            None
+        };
+        let message = convert(length, || to_message(&self.kind, &json));
+        self.permit = None;
+        message.map(Some)
+    }
+
+    async fn read(&mut self) -> Result<Option<Bytes>, Status> {
+        let next = self.body.next();
+        let data = match self.deadline {
+            Some(deadline) => timeout_at(deadline, next).await,
+            None => Ok(next.await),
+        };
+        let data = data.map_err(|_| status::sent_too_slowly())?;
+        data.transpose().map_err(|_disconnected| incomplete())
+    }
+
+    fn add(&mut self, data: &[u8]) -> Result<(), Status> {
+        let requests = self.limits.requests;
+        self.received.extend_from_slice(data);
+        if self.received.len() as u64 <= requests.small_bytes {
+            return Ok(());
+        }
+        let counted = match &self.permit {
+            Some(permit) => permit.add_bytes(data.len() as u64),
+            None => RequestPermit::acquire(&self.limits.open, requests).and_then(|permit| {
+                self.permit.insert(permit).add_bytes(self.received.len() as u64)
+            }),
+        };
+        counted.map_err(|Overloaded| status::too_many_requests())
+    }
+
+    /// Reads the rest of a message that is too large. Otherwise the connection would end before the
+    /// client has read the error.
+    async fn reject_large(&mut self) -> Status {
+        while let Ok(Some(_)) = self.read().await {}
+        let most = self.limits.message_bytes;
+        Status::resource_exhausted(format!("the JSON of a message is larger than {most} bytes"))
+    }
+}
+
+fn incomplete() -> Status {
+    Status::invalid_argument("unexpected EOF")
+}
+
+/// Finds the end of a JSON object whose bytes arrive in pieces. Each byte is read once.
+#[derive(Debug, Default)]
+struct ObjectEnd {
+    /// How many bytes were read.
+    read: usize,
+    /// How many objects are open.
+    depth: usize,
+    is_string: bool,
+    is_escaped: bool,
+}
+
+impl ObjectEnd {
+    /// The length of the first object, with the space before it; `None` if its end is not there
+    /// yet. The bytes begin with those of the last call.
+    fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Status> {
+        for &byte in &bytes[self.read..] {
+            self.read += 1;
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' if self.is_string => self.is_escaped = true,
+                b'"' if self.has_begun() => self.is_string = !self.is_string,
+                _ if self.is_string => {}
+                b'{' => self.depth += 1,
+                b'}' if self.depth > 1 => self.depth -= 1,
+                b'}' if self.depth == 1 => return Ok(Some(self.read)),
+                _ if self.has_begun() || byte.is_ascii_whitespace() => {}
+                _ => return Err(Status::invalid_argument("a message must be a JSON object")),
+            }
+        }
+        Ok(None)
+    }
+
+    fn has_begun(&self) -> bool {
+        self.depth > 0
+    }
+}
+
+/// Converts a JSON object to a message in the encoding of protobuf. Unknown fields are ignored.
+fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
+    let read = || serde_json::Deserializer::from_slice(json);
+    let message = NoDuplicates(kind.clone()).deserialize(&mut read()).and_then(|()| {
+        DynamicMessage::deserialize_with_options(kind.clone(), &mut read(), &options)
+    });
+    let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(message.encode_to_vec().into())
+}
+
+/// Reads the JSON of a message, or of a list of messages, and rejects fields that occur twice, as
+/// etcd does. [`DynamicMessage`] would use the last value: `{"compare":[…],"compare":[]}` would be
+/// a transaction without a condition.
+struct NoDuplicates(MessageDescriptor);
+
+impl<'de> DeserializeSeed<'de> for NoDuplicates {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for NoDuplicates {
+    type Value = ();
+
+    fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
+        text.write_str("a map")
+    }
+
+    /// The value `null` means that the field is not set.
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        while list.next_element_seed(NoDuplicates(self.0.clone()))?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        let mut found = Vec::new();
+        while let Some(name) = fields.next_key::<String>()? {
+            // A field has two names, such as `range_end` and `rangeEnd`.
+            let field = self.0.get_field_by_json_name(&name);
+            let field = field.or_else(|| self.0.get_field_by_name(&name));
+            if let Some(field) = &field {
+                if found.contains(&field.number()) {
+                    return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
+                }
+                found.push(field.number());
+            }
+            match field.map(|field| field.kind()) {
+                Some(Kind::Message(kind)) => fields.next_value_seed(NoDuplicates(kind))?,
+                _ => _ = fields.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts an encoded message to JSON.
+///
+/// It does so without a [`DynamicMessage`], which needs about 600 bytes for each key: one range
+/// over the whole store could exhaust the memory.
+///
+/// # Errors
+///
+/// If the message is not valid.
+pub fn from_message(kind: &MessageDescriptor, mut message: Bytes) -> Result<String, Status> {
+    let mut json = String::with_capacity(message.len());
+    let written = convert(message.len(), || write_message(kind, &mut message, &mut json));
+    written.map_err(|error| Status::internal(format!("invalid answer: {error}")))?;
+    Ok(json)
+}
+
+fn write_message(
+    kind: &MessageDescriptor,
+    message: &mut Bytes,
+    json: &mut String,
+) -> Result<(), DecodeError> {
+    json.push('{');
+    // The elements of a list are fields with the same tag, one after another.
+    let (mut last_tag, mut end) = (0, "");
+    while message.has_remaining() {
+        let (tag, wire_type) = decode_key(message)?;
+        let Some(field) = kind.get_field(tag) else {
+            skip_field(wire_type, tag, message, DecodeContext::default())?;
+            continue;
+        };
+        if tag == last_tag {
+            json.push(',');
+        } else {
+            let comma = if last_tag == 0 { "" } else { "," };
+            let start = if field.is_list() { "[" } else { "" };
+            push(json, format_args!("{end}{comma}\"{}\":{start}", field.name()));
+            (last_tag, end) = (tag, if field.is_list() { "]" } else { "" });
+        }
+        if field.is_packed() && wire_type == WireType::LengthDelimited {
+            let mut numbers = content(message)?;
+            while numbers.has_remaining() {
+                write_value(&field.kind(), &mut numbers, json)?;
+                json.push_str(if numbers.has_remaining() { "," } else { "" });
+            }
+        } else {
+            write_value(&field.kind(), message, json)?;
+        }
+    }
+    json.push_str(end);
+    json.push('}');
+    Ok(())
+}
+
+fn write_value(kind: &Kind, message: &mut Bytes, json: &mut String) -> Result<(), DecodeError> {
+    match kind {
+        Kind::Message(kind) => write_message(kind, &mut content(message)?, json)?,
+        Kind::Bytes => {
+            json.push('"');
+            BASE64_STANDARD.encode_string(content(message)?, json);
+            json.push('"');
+        }
+        Kind::String => {
+            let text = content(message)?;
+            let text = String::from_utf8_lossy(&text);
+            push(json, format_args!("{}", serde_json::Value::from(text)));
+        }
+        Kind::Bool => json.push_str(if decode_varint(message)? == 0 { "false" } else { "true" }),
+        Kind::Int64 => push(json, format_args!("\"{}\"", decode_varint(message)? as i64)),
+        Kind::Uint64 => push(json, format_args!("\"{}\"", decode_varint(message)?)),
+        Kind::Int32 => push(json, format_args!("{}", decode_varint(message)? as i32)),
+        Kind::Uint32 => push(json, format_args!("{}", decode_varint(message)? as u32)),
+        Kind::Enum(kind) => {
+            let number = decode_varint(message)? as i32;
+            match kind.get_value(number) {
+                Some(value) => push(json, format_args!("\"{}\"", value.name())),
+                None => push(json, format_args!("{number}")),
+            }
+        }
+        kind => unreachable!("no answer has a field of the kind {kind:?}"),
+    }
+    Ok(())
+}
+
+/// The content of a field with a length.
+fn content(message: &mut Bytes) -> Result<Bytes, DecodeError> {
+    let mut field = Bytes::new();
+    let context = DecodeContext::default();
+    prost::encoding::bytes::merge(WireType::LengthDelimited, &mut field, message, context)?;
+    Ok(field)
+}
+
+fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
+    json.write_fmt(text).expect("a string takes any text");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::pin::pin;
+
+    use futures_util::{FutureExt as _, stream};
+    use prost::Message;
+    use prost_reflect::{DescriptorPool, SerializeOptions};
+    use proto::{etcdserverpb as wire, mvccpb};
+
+    use super::*;
+    use crate::options::Options;
+
+    fn pool() -> DescriptorPool {
+        DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
+    }
+
+    fn kind(name: &str) -> MessageDescriptor {
+        let name = format!("etcdserverpb.{name}");
+        pool().get_message_by_name(&name).expect("etcd has the message")
+    }
+
+    /// Writes a message with the library, and with the code of this file.
+    #[track_caller]
+    fn assert_written_as_by_the_library(name: &str, message: &impl Message) {
+        let encoded = Bytes::from(message.encode_to_vec());
+        let dynamic = DynamicMessage::decode(kind(name), encoded.clone());
+        let mut json = serde_json::Serializer::new(Vec::new());
+        let options = SerializeOptions::new().use_proto_field_name(true);
+        let written = dynamic
+            .expect("the message is valid")
+            .serialize_with_options(&mut json, &options)
+            .map(|()| String::from_utf8(json.into_inner()).expect("JSON is UTF-8"));
+        let ours = from_message(&kind(name), encoded).expect("the message is valid");
+        assert_eq!(ours, written.expect("it can be written"));
+    }
+
+    #[test]
+    fn answers_are_written_as_by_the_library() {
+        let header =
+            wire::ResponseHeader { member_id: u64::MAX, revision: -1, ..Default::default() };
+        let kv =
+            mvccpb::KeyValue { key: "a".into(), value: "\0\u{ff}b".into(), ..Default::default() };
+        let range = wire::RangeResponse {
+            header: Some(header),
+            kvs: vec![kv.clone(), mvccpb::KeyValue::default(), kv],
+            more: true,
+            count: 3,
+        };
+        assert_written_as_by_the_library("RangeResponse", &range);
+        assert_written_as_by_the_library("RangeResponse", &wire::RangeResponse::default());
+        let response = wire::response_op::Response::ResponseRange(range);
+        let responses = vec![wire::ResponseOp { response: Some(response) }; 2];
+        let txn = wire::TxnResponse { header: None, succeeded: true, responses };
+        assert_written_as_by_the_library("TxnResponse", &txn);
+        let errors = vec!["\"no\" leader\n".to_owned(), "ü\u{7f}".to_owned(), String::new()];
+        let status = wire::StatusResponse { errors, is_learner: true, ..Default::default() };
+        assert_written_as_by_the_library("StatusResponse", &status);
+        let hash = wire::HashKvResponse { hash: u32::MAX, ..Default::default() };
+        assert_written_as_by_the_library("HashKVResponse", &hash);
+        let of_kind = |alarm| wire::AlarmMember { member_id: 1, alarm };
+        let alarms = wire::AlarmResponse { header: None, alarms: vec![of_kind(1), of_kind(7)] };
+        assert_written_as_by_the_library("AlarmResponse", &alarms);
+        let packed = wire::WatchCreateRequest { filters: vec![1, 0, 1], ..Default::default() };
+        assert_written_as_by_the_library("WatchCreateRequest", &packed);
+    }
+
+    #[test]
+    fn all_fields_of_the_api_can_be_written() {
+        for message in pool().all_messages() {
+            let is_for_members = ["balsa.raft.", "balsa.kv."]
+                .iter()
+                .any(|package| message.full_name().starts_with(package));
+            for field in message.fields() {
+                let is_known = match field.kind() {
+                    Kind::Message(_) | Kind::Enum(_) | Kind::Bytes | Kind::String => true,
+                    Kind::Int64 | Kind::Uint64 | Kind::Int32 | Kind::Uint32 | Kind::Bool => true,
+                    _ => is_for_members,
+                };
+                assert!(is_known && !field.is_map(), "{}", field.full_name());
+            }
+        }
+    }
+
+    #[track_caller]
+    fn read(json: &str) -> wire::RangeRequest {
+        let message = to_message(&kind("RangeRequest"), json.as_bytes()).expect("it is valid");
+        wire::RangeRequest::decode(message).expect("it is encoded")
+    }
+
+    #[test]
+    fn requests_may_have_all_forms_of_protobuf() {
+        let expected = wire::RangeRequest {
+            key: "\u{ff}?".into(),
+            range_end: "b".into(),
+            limit: 5,
+            sort_order: 2,
+            keys_only: true,
+            ..Default::default()
+        };
+        for json in [
+            r#"{"key":"w78/","range_end":"Yg==","limit":"5","sort_order":"DESCEND","keys_only":true}"#,
+            r#"{"key":"w78_","rangeEnd":"Yg","limit":5,"sortOrder":2,"keysOnly":true}"#,
+            r#"{"key":"w78/","range_end":"Yg==","limit":5e0,"sort_order":2,"keys_only":true,
+                "revision":null,"unknown":{"a":[1,{}]}}"#,
+        ] {
+            assert_eq!(read(json), expected, "{json}");
+        }
+        assert_eq!(read("{}"), wire::RangeRequest::default());
+    }
+
+    #[test]
+    fn invalid_requests_are_rejected() {
+        for json in [
+            "{",
+            r#"{"key":"!"}"#,
+            r#"{"key":1}"#,
+            r#"{"limit":"x"}"#,
+            r#"{"limit":1.5}"#,
+            r#"{"limit":9223372036854775808}"#,
+            r#"{"serializable":"true"}"#,
+            r#"{"key":"YQ==",}"#,
+        ] {
+            let rejected = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err(json);
+            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
+        }
+        let deep = "{\"success\":[{\"request_txn\":".repeat(1000);
+        to_message(&kind("TxnRequest"), deep.as_bytes()).expect_err("it is too deep");
+    }
+
+    #[test]
+    fn fields_that_occur_twice_are_rejected() {
+        for (json, name) in [
+            (r#"{"compare":[{"key":"YQ=="}],"compare":[]}"#, "compare"),
+            (r#"{"compare":null,"compare":[]}"#, "compare"),
+            (r#"{"compare":[{},{"mod_revision":"5","modRevision":"5"}]}"#, "modRevision"),
+            (r#"{"success":[{"request_put":{"key":"YQ==","key":"Yg=="}}]}"#, "key"),
+        ] {
+            let rejected = to_message(&kind("TxnRequest"), json.as_bytes()).expect_err(json);
+            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
+            let expected = format!("duplicate field \"{name}\" at line 1 column ");
+            assert!(rejected.message().starts_with(&expected), "{rejected}");
+        }
+        let unknown = r#"{"unknown":1,"unknown":2,"success":[{},{}]}"#;
+        to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");
+    }
+
+    /// The messages of a stream that has sent these pieces and stays open.
+    fn open_stream(pieces: Vec<String>) -> JsonMessages {
+        let pieces = stream::iter(pieces).map(Ok::<_, Infallible>);
+        let limits = JsonLimits {
+            message_bytes: usize::MAX,
+            requests: Options::default().limits(),
+            open: Arc::default(),
+            conversions: Arc::new(Semaphore::new(1)),
+        };
+        let body = Body::from_stream(pieces.chain(stream::pending()));
+        JsonMessages::new(body, kind("RangeRequest"), limits, true)
+    }
+
+    #[tokio::test]
+    async fn a_stream_may_be_silent_after_space_but_not_within_a_message() {
+        for (last, has_deadline) in [("\n", false), ("\n{", true)] {
+            let mut messages = open_stream(vec!["{}\n".to_owned(), last.to_owned()]);
+            assert_eq!(messages.next().await.expect("it is valid"), Some(Bytes::new()));
+            assert!(messages.next().now_or_never().is_none(), "no other message has arrived");
+            assert_eq!(messages.deadline.is_some(), has_deadline, "{last:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn large_messages_are_converted_in_turn_and_count_until_then() {
+        let json = format!(r#"{{"key":"{}"}}"#, "YWFh".repeat(LARGE_BYTES));
+        let length = json.len() as u64;
+        let mut messages = open_stream(vec![json]);
+        let JsonLimits { open, conversions, .. } = messages.limits.clone();
+        let other = conversions.acquire().await.expect("it is never closed");
+        let mut next = pin!(messages.next());
+        assert!(next.as_mut().now_or_never().is_none(), "another message is converted");
+        assert_eq!((open.count(), open.bytes()), (1, length));
+        drop(other);
+        next.await.expect("it is valid").expect("it has arrived");
+        assert_eq!((open.count(), open.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn the_end_of_an_object_is_found_in_any_pieces() {
+        let text = r#" {"a":"}\"\\","b":{"c":[{}]}} {"#;
+        let expected = text.len() - 2;
+        for first in 0..text.len() {
+            let mut end = ObjectEnd::default();
+            let bytes = text.as_bytes();
+            let found = end.find(&bytes[..first]).expect("it is an object");
+            let found = found.or_else(|| end.find(bytes).expect("it is an object"));
+            assert_eq!(found, Some(expected), "cut at {first}");
+        }
+        for wrong in ["null", " [", "\"{\"", "}", "1"] {
+            assert!(ObjectEnd::default().find(wrong.as_bytes()).is_err(), "{wrong}");
+        }
+    }
+}

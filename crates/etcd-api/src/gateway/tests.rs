@@ -1,0 +1,276 @@
+//! Tests of streams over HTTP and WebSockets, with a service that answers each request at once.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+
+use futures_util::SinkExt as _;
+use proto::etcdserverpb as wire;
+use proto::etcdserverpb::watch_server::{Watch, WatchServer};
+use raft_net::listener::{ConnectionLimit, Listener};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+use tokio_tungstenite::tungstenite::{Error as SocketError, Message};
+use tokio_tungstenite::{WebSocketStream, client_async};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::codegen::BoxStream;
+use wire::watch_request::RequestUnion;
+
+use super::*;
+use crate::connection::ConnectionHandler;
+use crate::metrics::Metrics;
+
+/// The longest time that a test waits for something.
+const LIMIT: Duration = Duration::from_secs(30);
+/// A request to cancel this watch ends the stream.
+const END: i64 = -1;
+/// A request to cancel this watch is rejected.
+const FAIL: i64 = -2;
+
+/// Answers each request to cancel a watch. The answer also has the token of the call. As in etcd,
+/// the stream goes on after the last request.
+struct Echo {
+    /// Gets a message when a call ends.
+    ended: mpsc::UnboundedSender<()>,
+}
+
+/// Sends a message when it is dropped, which is when the call ends.
+struct Call(mpsc::UnboundedSender<()>);
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let _ = self.0.send(());
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for Echo {
+    type WatchStream = BoxStream<wire::WatchResponse>;
+
+    async fn watch(
+        &self,
+        request: tonic::Request<Streaming<wire::WatchRequest>>,
+    ) -> Result<tonic::Response<Self::WatchStream>, Status> {
+        let call = Call(self.ended.clone());
+        let token = request.metadata().get("authorization").map(|token| token.to_str());
+        let token = token.transpose().expect("the token is text").unwrap_or_default().to_owned();
+        let requests = request.into_inner().chain(stream::pending());
+        let answers = requests.map(move |request| {
+            let _ = &call;
+            match request?.request_union {
+                Some(RequestUnion::CancelRequest(cancel)) if cancel.watch_id == FAIL => {
+                    Err(Status::not_found("no such watch"))
+                }
+                Some(RequestUnion::CancelRequest(cancel)) => Ok(wire::WatchResponse {
+                    watch_id: cancel.watch_id,
+                    cancel_reason: token.clone(),
+                    ..Default::default()
+                }),
+                _ => Err(Status::invalid_argument("not this request")),
+            }
+        });
+        let is_open = |answer: &Result<wire::WatchResponse, Status>| {
+            let is_end = answer.as_ref().is_ok_and(|answer| answer.watch_id == END);
+            std::future::ready(!is_end)
+        };
+        Ok(tonic::Response::new(Box::pin(answers.take_while(is_open))))
+    }
+}
+
+/// A server with the gateway and the service.
+struct Served {
+    address: SocketAddr,
+    ended: mpsc::UnboundedReceiver<()>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+fn serve() -> Served {
+    let (sender, ended) = mpsc::unbounded_channel();
+    let service = WatchServer::new(Echo { ended: sender });
+    let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
+    let (options, metrics) = (Options::default(), Arc::new(Metrics::new(false)));
+    let router = router(services, None, metrics.open_requests(), &options);
+    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let handler = ConnectionHandler::new(router, &options, &metrics, &stop);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("it is bound");
+    let limit = Arc::new(ConnectionLimit::new("client", 9));
+    Listener::from(listener)
+        .serve(&Handle::current(), &tasks, &stop, &limit, |stream| handler.serve(stream))
+        .expect("the socket can be used");
+    Served { address, ended, tasks, stop }
+}
+
+impl Served {
+    /// Sends a request with the beginning of its body.
+    async fn post(&self, body: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.expect("it listens");
+        let head = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+        stream.write_all(head.as_bytes()).await.expect("it is open");
+        send_chunk(&mut stream, body).await;
+        stream
+    }
+
+    async fn websocket(&self, protocols: Option<&str>) -> WebSocketStream<TcpStream> {
+        let stream = TcpStream::connect(self.address).await.expect("it listens");
+        let mut request = "ws://a/v3/watch".into_client_request().expect("it is a URL");
+        if let Some(protocols) = protocols {
+            let protocols = protocols.parse().expect("a header's value");
+            request.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
+        }
+        let (socket, response) = client_async(request, stream).await.expect("it is accepted");
+        let chosen = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
+        assert_eq!(chosen.map(HeaderValue::as_bytes), protocols.map(|_| &b"Bearer"[..]));
+        socket
+    }
+
+    async fn call_ended(&mut self) {
+        timeout(LIMIT, self.ended.recv()).await.expect("the service notices it");
+    }
+
+    /// Ends the server, and checks that no connection is left.
+    async fn end(self) {
+        self.stop.cancel();
+        self.tasks.close();
+        timeout(LIMIT, self.tasks.wait()).await.expect("all connections have ended");
+    }
+}
+
+async fn send_chunk(stream: &mut TcpStream, data: &str) {
+    let chunk = format!("{:x}\r\n{data}\r\n", data.len());
+    stream.write_all(chunk.as_bytes()).await.expect("it is open");
+}
+
+/// Reads until this text has arrived.
+async fn read_until(stream: &mut TcpStream, expected: &str) -> String {
+    let mut received = Vec::new();
+    let reading = async {
+        while !String::from_utf8_lossy(&received).contains(expected) {
+            let length = stream.read_buf(&mut received).await.expect("it is open");
+            assert_ne!(length, 0, "the answer ended");
+        }
+    };
+    let arrived = timeout(LIMIT, reading).await;
+    let received = String::from_utf8_lossy(&received).into_owned();
+    assert!(arrived.is_ok(), "{expected:?} is not in {received:?}");
+    received
+}
+
+fn cancel(watch: i64) -> String {
+    format!(r#"{{"cancel_request":{{"watch_id":"{watch}"}}}}"#)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_arrive_while_requests_are_sent() {
+    let mut served = serve();
+    let mut stream = served.post(&format!("{}\n{}", cancel(1), &cancel(2)[..9])).await;
+    let answer = read_until(&mut stream, "{\"result\":{\"watch_id\":\"1\"}}\n").await;
+    assert!(
+        answer.starts_with("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"),
+        "{answer}"
+    );
+    send_chunk(&mut stream, &cancel(2)[9..]).await;
+    read_until(&mut stream, "{\"result\":{\"watch_id\":\"2\"}}\n").await;
+    send_chunk(&mut stream, &cancel(FAIL)).await;
+    let error = "{\"error\":{\"code\":5,\"message\":\"no such watch\"}}\n";
+    read_until(&mut stream, error).await;
+    served.call_ended().await;
+    served.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_ends_when_its_client_is_gone() {
+    let mut served = serve();
+    let mut stream = served.post(&cancel(1)).await;
+    // The last chunk: the service keeps the call open after it.
+    stream.write_all(b"0\r\n\r\n").await.expect("it is open");
+    read_until(&mut stream, "\"1\"}}\n").await;
+    served.ended.try_recv().expect_err("the call goes on");
+    drop(stream);
+    served.call_ended().await;
+    served.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_fails_at_once_has_the_status_of_its_error() {
+    let served = serve();
+    let mut stream = served.post(&cancel(FAIL)).await;
+    let answer = read_until(&mut stream, "no such watch").await;
+    assert!(answer.starts_with("HTTP/1.1 404 Not Found\r\n"), "{answer}");
+    let mut stream = served.post("{\"create_request\":7}").await;
+    let answer = read_until(&mut stream, "{\"error\":{\"code\":3,").await;
+    assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{answer}");
+    drop(stream);
+    served.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_sends_and_receives() {
+    let mut served = serve();
+    let mut socket = served.websocket(Some("Bearer, secret")).await;
+    for watch in 1..20 {
+        socket.send(cancel(watch).into()).await.expect("it is open");
+        let answer = timeout(LIMIT, socket.next()).await.expect("it answers at once");
+        let expected =
+            format!(r#"{{"result":{{"watch_id":"{watch}","cancel_reason":"Bearer secret"}}}}"#);
+        assert_eq!(answer.expect("it is open").expect("it is valid"), Message::from(expected));
+    }
+    drop(socket);
+    served.call_ended().await;
+    served.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_ends_with_its_call() {
+    let mut served = serve();
+    let mut socket = served.websocket(None).await;
+    socket.send(cancel(1).into()).await.expect("it is open");
+    socket.send(cancel(END).into()).await.expect("it is open");
+    let mut messages = pin!(socket.by_ref().take_while(|message| {
+        std::future::ready(message.as_ref().is_ok_and(Message::is_text))
+    }));
+    let mut received = Vec::new();
+    while let Some(message) = timeout(LIMIT, messages.next()).await.expect("it ends") {
+        received.push(message.expect("it is valid").into_text().expect("it is text").to_string());
+    }
+    assert_eq!(received, [r#"{"result":{"watch_id":"1"}}"#]);
+    let closed = timeout(LIMIT, socket.next()).await.expect("the connection is closed");
+    assert!(matches!(closed, None | Some(Err(SocketError::ConnectionClosed))), "{closed:?}");
+    served.call_ended().await;
+    served.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_is_a_connection_until_it_ends() {
+    let served = serve();
+    let mut socket = served.websocket(None).await;
+    socket.send(cancel(1).into()).await.expect("it is open");
+    timeout(LIMIT, socket.next()).await.expect("it answers").expect("it is open").expect("valid");
+    // The task that accepts, and that of the connection.
+    assert_eq!(served.tasks.len(), 2);
+    drop(socket);
+    served.end().await;
+}
+
+/// `etcd` has a path for each method, except for one that is new in 3.7.
+#[test]
+fn each_method_has_a_path() {
+    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("it is valid");
+    let is_for_clients = |name: &str| !name.starts_with("balsa.raft.");
+    let services = pool.services().filter(|service| is_for_clients(service.full_name()));
+    let methods = services.flat_map(|service| {
+        let names: Vec<String> = service
+            .methods()
+            .map(|method| format!("{}/{}", service.full_name(), method.name()))
+            .collect();
+        names
+    });
+    let without: Vec<String> =
+        methods.filter(|name| !METHODS.iter().any(|(_, method)| method == name)).collect();
+    assert_eq!(without, ["etcdserverpb.KV/RangeStream"]);
+}

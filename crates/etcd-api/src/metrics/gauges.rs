@@ -1,0 +1,329 @@
+//! Metrics whose values are read from the node, its peers and its process when the metrics are
+//! rendered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::time::Duration;
+
+use raft_core::{NodeId, RoleName};
+use raft_net::grpc::PeerCounts;
+
+use super::{ClientBytes, Registry};
+use crate::admission::OpenRequests;
+use kv_service::FormatVersions;
+use kv_service::LeaseCounts;
+use kv_service::NodeStatus;
+use kv_statemachine::Alarm;
+use kv_statemachine::watch::WatchCounts;
+use raft_net::tls::TlsStatus;
+
+/// Sets the gauges of the versions. They never change.
+pub fn set_versions(registry: &Registry) {
+    let api = ("server_version", crate::API_VERSION.to_owned());
+    let help = "The level of etcd's API that is served.";
+    registry.gauge("etcd_server_version", help, &[api]).set(1);
+    let cluster = ("cluster_version", crate::CLUSTER_VERSION.to_owned());
+    let help = "The level of etcd's API that all members serve.";
+    registry.gauge("etcd_cluster_version", help, &[cluster]).set(1);
+    let own = ("version", crate::BALSA_VERSION.to_owned());
+    registry.gauge("balsa_build_info", "Which version is running.", &[own]).set(1);
+}
+
+/// Sets the gauges of the format versions.
+pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
+    let set = |name, help, version| registry.gauge(name, help, &[]).set(version);
+    let help = "The newest format version that this member knows.";
+    set("balsa_member_format_version", help, versions.member);
+    let help = "The newest format version that the cluster may use.";
+    set("balsa_cluster_format_version", help, versions.cluster);
+    let help = "The newest format version that was used. Older releases cannot run as members.";
+    set("balsa_data_format_version", help, versions.data);
+}
+
+/// Sets the gauges of the node's status.
+pub fn set_status(registry: &Registry, status: &NodeStatus) {
+    let member = ("server_id", format!("{:x}", status.header.member));
+    registry.gauge("etcd_server_id", "Which member it is.", &[member]).set(1);
+    let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
+    let flag = |name, help, value: bool| set(name, help, f64::from(value));
+    let number = |name, help, value: u64| set(name, help, value as f64);
+    let leads = status.role == RoleName::Leader;
+    flag("etcd_server_has_leader", "1 if the leader is known.", status.leader.is_some());
+    flag("etcd_server_is_leader", "1 if this member leads.", leads);
+    flag("etcd_server_is_learner", "1 if this member has no vote.", status.is_learner());
+    let help = "The last entry that is committed.";
+    number("etcd_server_proposals_committed_total", help, status.commit.0);
+    let help = "The last entry that is applied here.";
+    number("etcd_server_proposals_applied_total", help, status.applied.0);
+    let help = "Requests that wait for an answer.";
+    number("etcd_server_proposals_pending", help, status.waiting);
+    number("balsa_raft_term", "The current term.", status.header.term.0);
+    let help = "The latest revision that is applied here.";
+    set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
+    number("etcd_debugging_mvcc_keys_total", "How many keys there are.", status.keys);
+    set_leases(registry, &status.leases);
+    set_watches(registry, &status.watches);
+    let help = "How much disk the state takes, in bytes.";
+    number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
+    let help = "How much of that is in use, in bytes.";
+    number("etcd_mvcc_db_total_size_in_use_in_bytes", help, status.db_bytes_in_use);
+    let help = "How many bytes the state may take: its quota, or what the disk has room for.";
+    number("etcd_server_quota_backend_bytes", help, max_state_bytes(status));
+    let help = "How many bytes are free where the data are; negative if the disk does not tell.";
+    let free_bytes = status.free_bytes.map_or(-1.0, |bytes| bytes as f64);
+    set("balsa_disk_free_bytes", help, free_bytes);
+}
+
+/// Sets the metrics of leases. Those that were granted and revoked are counted in the state, so
+/// they are equal on all members and survive restarts.
+fn set_leases(registry: &Registry, leases: &LeaseCounts) {
+    registry.gauge("balsa_leases", "How many leases there are.", &[]).set(leases.existing as f64);
+    let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
+    let help = "Leases that were ever granted.";
+    count("etcd_debugging_lease_granted_total", help, leases.granted);
+    let help = "Leases that were revoked or have expired.";
+    count("etcd_debugging_lease_revoked_total", help, leases.granted - leases.existing);
+    let help = "Renewals of leases while this member led.";
+    count("etcd_debugging_lease_renewed_total", help, leases.renewed);
+    let help = "Leases that expired while this member led.";
+    count("etcd_server_lease_expired_total", help, leases.expired);
+}
+
+/// Sets the metrics of watches.
+fn set_watches(registry: &Registry, watches: &WatchCounts) {
+    let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
+    set("etcd_debugging_mvcc_watch_stream_total", "Open streams of watches.", watches.streams);
+    set("etcd_debugging_mvcc_watcher_total", "Watches.", watches.watchers);
+    let help = "Watches that did not get all changes yet.";
+    set("etcd_debugging_mvcc_slow_watcher_total", help, watches.behind);
+    let help = "Changes that clients did not read yet, in bytes.";
+    set("balsa_watch_queued_bytes", help, watches.queued_bytes);
+    let help = "Changes that were given to watches.";
+    registry.counter("etcd_debugging_mvcc_events_total", help, &[]).absolute(watches.events);
+}
+
+/// Sets the gauges of alarms. `known` gets all alarms that were ever raised, so that the gauge of
+/// a cleared alarm is 0.
+pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Alarm]) {
+    known.extend(raised);
+    for alarm in known.iter() {
+        let labels =
+            [("server_id", format!("{:x}", alarm.member)), ("alarm_type", alarm.kind.to_string())];
+        let help = "1 for each alarm of each member that is raised.";
+        let gauge = registry.gauge("etcd_debugging_server_alarms", help, &labels);
+        gauge.set(u8::from(raised.contains(alarm)));
+    }
+}
+
+/// Sets the metrics about the certificates of a port.
+pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
+    let labels = [("port", port.to_owned())];
+    if let Some(seconds) = status.expires_at {
+        let help = "When this member's certificate expires, in seconds since 1970.";
+        registry.gauge("balsa_tls_certificate_expiry_seconds", help, &labels).set(seconds as f64);
+    }
+    let help = "1 if the TLS files are invalid, so that their previous contents are in use.";
+    registry
+        .gauge("balsa_tls_files_invalid", help, &labels)
+        .set(u8::from(status.has_invalid_files));
+    let help = "Incoming TLS handshakes that failed or timed out.";
+    registry.counter("balsa_tls_handshakes_failed_total", help, &labels).absolute(status.rejected);
+}
+
+/// Sets the metrics of open requests.
+pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
+    let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
+    let help = "Requests for keys whose answer is not sent yet.";
+    set("balsa_open_requests", help, open.count() as f64);
+    set("balsa_open_request_bytes", "What they sent so far, in bytes.", open.bytes() as f64);
+    let help = "Answers to requests for keys that their clients did not read yet, in bytes.";
+    set("balsa_unread_answer_bytes", help, open.unread_bytes() as f64);
+    let help = "Requests for keys that were rejected because there were too many.";
+    registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.rejected());
+}
+
+/// Sets the counters of the traffic with clients.
+pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
+    let set = |name, help, value| registry.counter(name, help, &[]).absolute(value);
+    let (received, sent) = bytes.read();
+    let help = "Bytes that came from clients over gRPC.";
+    set("etcd_network_client_grpc_received_bytes_total", help, received);
+    let help = "Bytes that were sent to clients over gRPC.";
+    set("etcd_network_client_grpc_sent_bytes_total", help, sent);
+}
+
+/// The maximum size of the state, in bytes: the quota, or else the space on the disk. Alerts for
+/// etcd compare the size and its growth with this value, so they warn before the disk is full.
+fn max_state_bytes(status: &NodeStatus) -> u64 {
+    let disk = status.free_bytes.map(|free| status.db_bytes.saturating_add(free));
+    status.quota_bytes.or(disk).unwrap_or(u64::MAX)
+}
+
+/// Sets the counters of the traffic with each peer. They are created when a peer is first seen.
+pub fn set_peer_counters(
+    registry: &Registry,
+    counts: &BTreeMap<NodeId, PeerCounts>,
+    connections_broken: u64,
+) {
+    let help = "Connections to the peer port on which no sound call came, or that broke.";
+    registry.counter("balsa_peer_connections_broken_total", help, &[]).absolute(connections_broken);
+    for (peer, counts) in counts {
+        let peer = format!("{peer:x}");
+        let to = |name, help, value| {
+            registry.counter(name, help, &[("To", peer.clone())]).absolute(value);
+        };
+        let from = |name, help, value| {
+            registry.counter(name, help, &[("From", peer.clone())]).absolute(value);
+        };
+        to("etcd_network_peer_sent_bytes_total", "Bytes sent to a member.", counts.bytes_sent);
+        to("balsa_peer_sent_frames_total", "Frames sent to a member.", counts.frames_sent);
+        to(
+            "etcd_network_peer_sent_failures_total",
+            "Frames for a member that were dropped.",
+            counts.frames_dropped + counts.frames_too_large,
+        );
+        to(
+            "etcd_network_disconnected_peers_total",
+            "Connections to a member that broke.",
+            counts.lanes_broken,
+        );
+        to("balsa_peer_dials_failed_total", "Dials that came to nothing.", counts.dials_failed);
+        from(
+            "etcd_network_peer_received_bytes_total",
+            "Bytes that came from a member.",
+            counts.bytes_received,
+        );
+        from(
+            "balsa_peer_streams_refused_total",
+            "Streams from a member that were closed because something unsound came in.",
+            counts.streams_rejected,
+        );
+        from(
+            "balsa_peer_messages_damaged_total",
+            "Messages from a member with a wrong checksum; 0 if the sender is unknown.",
+            counts.messages_damaged,
+        );
+        from(
+            "balsa_peer_received_frames_total",
+            "Frames that came from a member.",
+            counts.frames_received,
+        );
+    }
+}
+
+/// Records a round-trip time to a peer.
+pub fn record_round_trip(registry: &Registry, peer: NodeId, took: Duration) {
+    let help = "How long a question to a member and its answer took.";
+    let to = ("To", format!("{peer:x}"));
+    registry.seconds("etcd_network_peer_round_trip_time_seconds", help, &[to]).record(took);
+}
+
+/// Sets the gauges of the process. If the system does not report a value, the gauge keeps the last
+/// one.
+pub fn set_process(registry: &Registry) {
+    let set = |name, help, value: Option<f64>| {
+        let gauge = registry.gauge(name, help, &[]);
+        if let Some(value) = value {
+            gauge.set(value);
+        }
+    };
+    let text = fs::read_to_string("/proc/self/stat").ok();
+    let stat = text.as_deref().and_then(parse_stat);
+    let of_stat = |value: fn(&Stat) -> u64| stat.as_ref().map(|stat| value(stat) as f64);
+    let ticks = rustix::param::clock_ticks_per_second() as f64;
+    let cpu = of_stat(|stat| stat.cpu_ticks).map(|cpu| cpu / ticks);
+    set("process_cpu_seconds_total", "CPU time spent, user and system.", cpu);
+    let page_bytes = rustix::param::page_size() as f64;
+    let resident = of_stat(|stat| stat.resident_pages).map(|pages| pages * page_bytes);
+    set("process_resident_memory_bytes", "Memory that is resident.", resident);
+    let mapped = of_stat(|stat| stat.virtual_bytes);
+    set("process_virtual_memory_bytes", "Memory that is mapped.", mapped);
+    set("process_threads", "Threads of the process.", of_stat(|stat| stat.threads));
+    let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
+    let started = started.map(|(start, boot)| boot + start / ticks);
+    set("process_start_time_seconds", "When it started, since 1970.", started);
+    // The listed directory itself is open too.
+    let open = fs::read_dir("/proc/self/fd").ok();
+    let open = open.map(|open| open.count().saturating_sub(1) as f64);
+    set("process_open_fds", "File descriptors that are open.", open);
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let limit = limit.map_or(f64::INFINITY, |limit| limit as f64);
+    set("process_max_fds", "File descriptors that may be open.", Some(limit));
+}
+
+/// The values from `/proc/self/stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    cpu_ticks: u64,
+    threads: u64,
+    start_ticks: u64,
+    virtual_bytes: u64,
+    resident_pages: u64,
+}
+
+fn parse_stat(text: &str) -> Option<Stat> {
+    // The name is in parentheses and may contain anything. The state after it is the third field.
+    let (_, rest) = text.rsplit_once(") ")?;
+    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    Some(Stat {
+        cpu_ticks: field(14)? + field(15)?,
+        threads: field(20)?,
+        start_ticks: field(22)?,
+        virtual_bytes: field(23)?,
+        resident_pages: field(24)?,
+    })
+}
+
+/// When the machine started, in seconds since 1970.
+fn boot_time() -> Option<f64> {
+    let text = fs::read_to_string("/proc/stat").ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix("btime "))?;
+    line.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_peer_has_its_counters() {
+        let registry = Registry::new();
+        let counts = PeerCounts { bytes_sent: 5, bytes_received: 6, ..PeerCounts::default() };
+        set_peer_counters(&registry, &BTreeMap::from([(NodeId(0x2a), counts)]), 7);
+        let counts = PeerCounts { bytes_sent: 9, ..counts };
+        set_peer_counters(&registry, &BTreeMap::from([(NodeId(0x2a), counts)]), 7);
+        let text = registry.render();
+        for line in [
+            "balsa_peer_connections_broken_total 7",
+            "etcd_network_peer_sent_bytes_total{To=\"2a\"} 9",
+            "etcd_network_peer_received_bytes_total{From=\"2a\"} 6",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn fields_are_found_after_any_process_name() {
+        let text = "7 (a) b) c) S 1 7 7 0 -1 4194560 99 0 0 0 11 4 0 0 20 0 6 0 500 8192 3 \
+                    18446744073709551615";
+        let expected = Stat {
+            cpu_ticks: 15,
+            threads: 6,
+            start_ticks: 500,
+            virtual_bytes: 8192,
+            resident_pages: 3,
+        };
+        assert_eq!(parse_stat(text), Some(expected));
+        assert_eq!(parse_stat("7 (balsa) S 1"), None);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_values_of_this_process_are_read() {
+        let text = fs::read_to_string("/proc/self/stat").expect("the file can be read");
+        let stat = parse_stat(&text).expect("it can be parsed");
+        assert!(stat.threads >= 1 && stat.resident_pages > 0);
+        assert!(boot_time().is_some_and(|boot| boot > 1e9));
+    }
+}

@@ -1,0 +1,342 @@
+//! Counts the calls of gRPC services: each one when it begins, and by its status code when it ends.
+//! If the client disconnects, the code is `Canceled`. A call that is traced has its span for the same
+//! time.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use ::metrics::{Counter, Histogram};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, Response};
+use http_body::{Body, Frame, SizeHint};
+use prost::Message as _;
+use prost_types::{FileDescriptorSet, MethodDescriptorProto};
+use tonic::Code;
+use tower_service::Service;
+
+use super::{Durations, Metrics, Registry};
+use crate::otlp::CallSpan;
+
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+/// A gRPC service whose calls are counted.
+#[derive(Clone)]
+pub struct Counted<S> {
+    inner: S,
+    metrics: Arc<Metrics>,
+}
+
+impl<S> Counted<S> {
+    pub fn new(inner: S, metrics: Arc<Metrics>) -> Counted<S> {
+        Counted { inner, metrics }
+    }
+}
+
+impl<S, R, B> Service<Request<R>> for Counted<S>
+where
+    S: Service<Request<R>, Response = Response<B>, Error = Infallible>,
+    S::Future: Unpin,
+    B: Body<Data = Bytes> + Unpin,
+{
+    type Response = Response<CountedBody<B>>;
+    type Error = Infallible;
+    type Future = CountedFuture<S::Future>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<R>) -> Self::Future {
+        let path = request.uri().path();
+        let mut call = self.metrics.methods().get(path).map(Call::start);
+        if let (Some(traces), Some(call)) = (&self.metrics.traces, &mut call) {
+            call.span = traces.start_call(path, request.headers()).map(Box::new);
+        }
+        CountedFuture { inner: self.inner.call(request), call }
+    }
+}
+
+/// The future of a response.
+pub struct CountedFuture<F> {
+    inner: F,
+    call: Option<Call>,
+}
+
+impl<F, B> Future for CountedFuture<F>
+where
+    F: Future<Output = Result<Response<B>, Infallible>> + Unpin,
+{
+    type Output = Result<Response<CountedBody<B>>, Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let CountedFuture { inner, call } = &mut *self;
+        let Ok(response) = ready!(match call.as_ref().and_then(|call| call.span.as_ref()) {
+            None => Pin::new(inner).poll(context),
+            Some(span) => span.trace.enter(|| Pin::new(inner).poll(context)),
+        });
+        let mut call = call.take();
+        if let Some(code) = code_in(response.headers()) {
+            // The response has no body.
+            finish(&mut call, code);
+        }
+        Poll::Ready(Ok(response.map(|inner| CountedBody { inner, call })))
+    }
+}
+
+/// The body of a response. The trailers have the status code.
+pub struct CountedBody<B> {
+    inner: B,
+    call: Option<Call>,
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for CountedBody<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        let this = &mut *self;
+        match &frame {
+            Some(Ok(frame)) => {
+                if let Some(code) = frame.trailers_ref().and_then(code_in) {
+                    finish(&mut this.call, code);
+                }
+            }
+            Some(Err(_)) => finish(&mut this.call, Code::Unknown),
+            None => finish(&mut this.call, Code::Ok),
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// A call in progress. If it is dropped before it ends, the client has disconnected.
+struct Call {
+    method: Arc<Method>,
+    began: Instant,
+    code: Code,
+    span: Option<Box<CallSpan>>,
+}
+
+impl Call {
+    fn start(method: Arc<Method>) -> Call {
+        method.count_started();
+        Call { method, began: Instant::now(), code: Code::Cancelled, span: None }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.method.count_handled(self.code, self.began.elapsed());
+        if let Some(span) = self.span.take() {
+            span.end(self.code);
+        }
+    }
+}
+
+fn finish(call: &mut Option<Call>, code: Code) {
+    if let Some(mut call) = call.take() {
+        call.code = code;
+    }
+}
+
+fn code_in(headers: &HeaderMap) -> Option<Code> {
+    headers.get(&GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+/// The packages with services for clients.
+const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "balsa.monitor.v1"];
+
+/// The methods whose durations are always measured.
+const READS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];
+const WRITES: [&str; 3] =
+    ["/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"];
+
+/// The names of the gRPC codes in the metrics, by number.
+const CODES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// The gRPC methods for clients, by the path of their requests.
+pub struct Methods {
+    by_path: HashMap<String, Arc<Method>>,
+    /// How long ranges took.
+    pub reads: Arc<Durations>,
+    /// How long puts, deletions and transactions took.
+    pub writes: Arc<Durations>,
+}
+
+/// The counters of one method.
+pub struct Method {
+    started: Counter,
+    handled: [Counter; CODES.len()],
+    took: Option<Histogram>,
+    durations: Option<Arc<Durations>>,
+}
+
+impl Methods {
+    /// Creates the counters for all methods. With `extensive` there is a histogram of latencies
+    /// for each method in the metrics too.
+    pub fn new(registry: &Registry, extensive: bool) -> Methods {
+        let files = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET)
+            .expect("the descriptors were encoded when this was built");
+        let mut by_path = HashMap::new();
+        let (reads, writes) = (Arc::new(Durations::new()), Arc::new(Durations::new()));
+        for file in files.file {
+            if !PACKAGES.contains(&file.package()) {
+                continue;
+            }
+            for service in &file.service {
+                let name = format!("{}.{}", file.package(), service.name());
+                for method in &service.method {
+                    let path = format!("/{name}/{}", method.name());
+                    let mut method = Method::new(registry, extensive, &name, method);
+                    method.durations = match path.as_str() {
+                        path if READS.contains(&path) => Some(Arc::clone(&reads)),
+                        path if WRITES.contains(&path) => Some(Arc::clone(&writes)),
+                        _ => None,
+                    };
+                    by_path.insert(path, Arc::new(method));
+                }
+            }
+        }
+        Methods { by_path, reads, writes }
+    }
+
+    /// The method for a path, if etcd has it.
+    pub fn get(&self, path: &str) -> Option<Arc<Method>> {
+        self.by_path.get(path).cloned()
+    }
+
+    /// Whether etcd has a service with this name.
+    pub fn has_service(&self, name: &str) -> bool {
+        let of_service = |path: &String| {
+            path.strip_prefix('/')
+                .and_then(|path| path.strip_prefix(name))
+                .is_some_and(|rest| rest.starts_with('/'))
+        };
+        self.by_path.keys().any(of_service)
+    }
+}
+
+impl Method {
+    fn new(
+        registry: &Registry,
+        extensive: bool,
+        service: &str,
+        method: &MethodDescriptorProto,
+    ) -> Method {
+        let kind = match (method.client_streaming(), method.server_streaming()) {
+            (false, false) => "unary",
+            (true, false) => "client_stream",
+            (false, true) => "server_stream",
+            (true, true) => "bidi_stream",
+        };
+        let labels = [
+            ("grpc_type", kind.to_owned()),
+            ("grpc_service", service.to_owned()),
+            ("grpc_method", method.name().to_owned()),
+        ];
+        let handled = CODES.map(|code| {
+            let [kind, service, method] = labels.clone();
+            let labels = [kind, service, method, ("grpc_code", code.to_owned())];
+            let help = "RPCs that ended, whether they succeeded or not.";
+            registry.counter("grpc_server_handled_total", help, &labels)
+        });
+        let help = "RPCs that began.";
+        let started = registry.counter("grpc_server_started_total", help, &labels);
+        let help = "How long RPCs took, from first to last.";
+        let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
+        Method { started, handled, took: extensive.then(took), durations: None }
+    }
+
+    /// Counts the beginning of a call.
+    pub fn count_started(&self) {
+        self.started.increment(1);
+    }
+
+    /// Counts the end of a call.
+    pub fn count_handled(&self, code: Code, took: Duration) {
+        let counter = self.handled.get(code as usize);
+        counter.expect("each code has a counter").increment(1);
+        if let Some(histogram) = &self.took {
+            histogram.record(took);
+        }
+        if let Some(durations) = &self.durations {
+            durations.record(took);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_methods_of_etcd_are_known() {
+        let methods = Methods::new(&Registry::new(), false);
+        assert!(methods.get("/etcdserverpb.KV/Range").is_some());
+        assert!(methods.get("/v3lockpb.Lock/Lock").is_some());
+        assert!(methods.get("/etcdserverpb.KV/Nothing").is_none());
+        assert!(methods.get("/balsa.raft.v1.Peer/OpenLane").is_none(), "that is for nodes");
+        assert!(methods.has_service("etcdserverpb.Watch"));
+        assert!(!methods.has_service("etcdserverpb.Wat"));
+    }
+
+    #[test]
+    fn calls_are_counted_by_code() {
+        let registry = Registry::new();
+        let methods = Methods::new(&registry, true);
+        let range = methods.get("/etcdserverpb.KV/Range").expect("it is known");
+        range.count_started();
+        range.count_handled(Code::OutOfRange, Duration::from_millis(3));
+        assert_eq!((methods.reads.read(), methods.writes.read()), (vec![(3071, 1)], vec![]));
+        let text = registry.render();
+        let own = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Range\"";
+        for line in [
+            format!("grpc_server_started_total{{{own}}} 1"),
+            format!("grpc_server_handled_total{{{own},grpc_code=\"OutOfRange\"}} 1"),
+            format!("grpc_server_handled_total{{{own},grpc_code=\"OK\"}} 0"),
+            format!("grpc_server_handling_seconds_count{{{own}}} 1"),
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn codes_have_the_names_of_their_numbers() {
+        assert_eq!(CODES[Code::Ok as usize], "OK");
+        assert_eq!(CODES[Code::Unimplemented as usize], "Unimplemented");
+        assert_eq!(CODES[Code::Unauthenticated as usize], "Unauthenticated");
+    }
+}

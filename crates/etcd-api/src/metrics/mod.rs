@@ -1,0 +1,613 @@
+//! The metrics of a node, in the format of Prometheus. They have etcd's names, so that etcd's
+//! dashboards and alerts work. Each node has its own metrics, since a process may run several
+//! nodes.
+
+mod gauges;
+mod grpc;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use ::histogram::AtomicHistogram;
+use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
+use metrics_exporter_prometheus::{
+    Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
+use raft_core::{NodeId, StepDownReason};
+
+use super::admission::OpenRequests;
+use super::otlp::Traces;
+use kv_service::Client;
+use kv_service::NodeStatus;
+use kv_statemachine::Alarm;
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
+use raft_net::tls::Tls;
+use raft_replica::{Observer, Span};
+
+pub use grpc::{Counted, Methods};
+
+/// The gRPC traffic between clients and a node, in bytes.
+#[derive(Debug, Default)]
+pub struct ClientBytes {
+    /// Bytes received.
+    pub received: AtomicU64,
+    /// Bytes sent.
+    pub sent: AtomicU64,
+}
+
+impl ClientBytes {
+    /// The bytes received and sent so far.
+    pub fn read(&self) -> (u64, u64) {
+        (self.received.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
+    }
+}
+
+/// A histogram of durations that can be read at any time, with an error of an eighth at most.
+#[derive(Debug)]
+pub struct Durations(AtomicHistogram);
+
+impl Durations {
+    /// An empty histogram.
+    pub fn new() -> Durations {
+        // Eight buckets between a power of two and the next one, up to 2^40 µs, which is 12 days.
+        Durations(AtomicHistogram::new(3, 40).expect("the parameters are valid"))
+    }
+
+    /// Counts a duration.
+    pub fn record(&self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        self.0.increment(micros.min((1 << 40) - 1)).expect("the value is in the range");
+    }
+
+    /// The longest duration of each bucket that has any, in microseconds, and their number.
+    pub fn read(&self) -> Vec<(u64, u64)> {
+        let buckets = self.0.load();
+        let filled = buckets.iter().filter(|bucket| bucket.count() > 0);
+        filled.map(|bucket| (bucket.end(), bucket.count())).collect()
+    }
+}
+
+/// The metrics of one node. Pass them to [`Builder::observer`](raft_replica::Builder::observer)
+/// and to the [`Server`](super::Server).
+pub struct Metrics {
+    registry: Registry,
+    methods: Methods,
+    /// All alarms that were ever raised.
+    known_alarms: Mutex<BTreeSet<Alarm>>,
+    open_requests: Arc<OpenRequests>,
+    /// How long the runs of each worker took.
+    runs: [Histogram; Worker::ALL.len()],
+    /// The same for the log worker and the apply worker alone, with the names that etcd has for a
+    /// sync and a commit.
+    log_runs: Histogram,
+    log_syncs: Durations,
+    apply_runs: Histogram,
+    leader_changes: Counter,
+    step_downs: [Counter; StepDownReason::ALL.len()],
+    failed_proposals: Counter,
+    ranges: Counter,
+    lease_ttls: Histogram,
+    read_rounds: Counter,
+    client_bytes: Arc<ClientBytes>,
+    health_ok: Counter,
+    health_failed: Counter,
+    snapshots_taken: Counter,
+    snapshots_installed: Counter,
+    ignored: Counter,
+    rejected_peers: Counter,
+    broken_connections: Counter,
+    failed_logins: Counter,
+    lost_audit_lines: Counter,
+    disk_failures: Counter,
+    leader: Mutex<Option<NodeId>>,
+    created: Instant,
+    /// The certificates of each port that has any.
+    tls: Vec<(&'static str, Tls)>,
+    traces: Option<Arc<Traces>>,
+}
+
+impl Metrics {
+    /// Creates the metrics. With `extensive` there is a histogram of latencies for each gRPC
+    /// method.
+    pub fn new(extensive: bool) -> Metrics {
+        let registry = Registry::new();
+        gauges::set_versions(&registry);
+        let counter = |name, help| registry.counter(name, help, &[]);
+        let runs = Worker::ALL.map(|worker| {
+            let worker = format!("{worker:?}").to_lowercase();
+            let help = "How long a turn of each worker takes.";
+            registry.seconds("balsa_worker_turn_duration_seconds", help, &[("worker", worker)])
+        });
+        Metrics {
+            methods: Methods::new(&registry, extensive),
+            known_alarms: Mutex::default(),
+            open_requests: Arc::default(),
+            runs,
+            log_runs: registry.seconds(
+                "etcd_disk_wal_fsync_duration_seconds",
+                "How long writing a group of entries to the log takes, its sync included.",
+                &[],
+            ),
+            log_syncs: Durations::new(),
+            apply_runs: registry.seconds(
+                "etcd_disk_backend_commit_duration_seconds",
+                "How long applying a batch of entries to the state takes.",
+                &[],
+            ),
+            leader_changes: counter(
+                "etcd_server_leader_changes_seen_total",
+                "How often another leader was seen.",
+            ),
+            step_downs: StepDownReason::ALL.map(|reason| {
+                let help = "How often this member led and stepped down, by the reason.";
+                let reason = ("reason", format!("{reason:?}"));
+                registry.counter("balsa_leader_step_downs_total", help, &[reason])
+            }),
+            failed_proposals: counter(
+                "etcd_server_proposals_failed_total",
+                "Writes that got no answer in time, or none because the leader changed.",
+            ),
+            ranges: counter(
+                "etcd_mvcc_range_total",
+                "Ranges that this node has answered, transactions aside.",
+            ),
+            lease_ttls: registry.histogram(
+                LEASE_TTLS,
+                "TTLs of the leases that this node has granted to clients, in seconds.",
+                &[],
+            ),
+            read_rounds: counter(
+                "balsa_read_index_rounds_total",
+                "Rounds of heartbeats that this leader has begun, for reads to share.",
+            ),
+            client_bytes: Arc::default(),
+            health_ok: counter("etcd_server_health_success", "Health checks that passed."),
+            health_failed: counter("etcd_server_health_failures", "Health checks that failed."),
+            snapshots_taken: counter("balsa_snapshots_taken_total", "Snapshots of the own state."),
+            snapshots_installed: counter(
+                "balsa_snapshots_installed_total",
+                "Snapshots of others that took the place of the state.",
+            ),
+            ignored: counter(
+                "balsa_raft_inputs_ignored_total",
+                "Messages and reports that were too late or made no sense.",
+            ),
+            rejected_peers: counter(
+                "balsa_peers_refused_total",
+                "Connections between nodes that do not belong together.",
+            ),
+            broken_connections: counter(
+                "balsa_client_connections_broken_total",
+                "Connections on which no sound HTTP came, or that broke in the middle.",
+            ),
+            failed_logins: counter(
+                "balsa_logins_failed_total",
+                "Logins with an unknown user or a wrong password.",
+            ),
+            lost_audit_lines: counter(
+                "balsa_audit_lines_lost_total",
+                "Lines that could not be written to the audit log.",
+            ),
+            disk_failures: counter(
+                "balsa_disk_failures_total",
+                "What a disk rejected, and what is tried again.",
+            ),
+            leader: Mutex::new(None),
+            created: Instant::now(),
+            tls: Vec::new(),
+            traces: None,
+            registry,
+        }
+    }
+
+    /// Adds metrics about the certificates of a port: `client` or `peer`.
+    pub fn with_tls(mut self, port: &'static str, tls: Option<&Tls>) -> Metrics {
+        self.tls.extend(tls.map(|tls| (port, tls.clone())));
+        self
+    }
+
+    /// Traces the calls of the server and the steps of the node that get these metrics.
+    pub fn with_traces(self, traces: Option<Arc<Traces>>) -> Metrics {
+        Metrics { traces, ..self }
+    }
+
+    /// All metrics as text, with the current status of the node.
+    pub fn render(&self, client: &Client) -> String {
+        let broken = client.peer_connections_broken();
+        gauges::set_peer_counters(&self.registry, &client.peer_counts(), broken);
+        for (port, tls) in &self.tls {
+            gauges::set_tls(&self.registry, port, tls.status());
+        }
+        if let Some((ended, sent)) = self.traces.as_deref().map(Traces::counts) {
+            let help = "Spans of traces that have ended on this member.";
+            self.registry.counter("balsa_spans_total", help, &[]).absolute(ended);
+            let help = "Spans that the collector has taken. The others wait, or are lost.";
+            self.registry.counter("balsa_spans_sent_total", help, &[]).absolute(sent);
+        }
+        let help = "The auth revision, which each change of users or roles raises.";
+        let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
+        revision.set(client.auth_status().revision as f64);
+        match client.format_versions() {
+            Ok(versions) => gauges::set_format_versions(&self.registry, versions),
+            Err(error) => tracing::warn!(%error, "the format versions are not known"),
+        }
+        self.render_status(&client.status())
+    }
+
+    /// Aggregates recorded values, so that they do not use more and more memory if nobody reads the
+    /// metrics. To be called every few seconds.
+    pub fn upkeep(&self) {
+        self.registry.upkeep();
+    }
+
+    /// The counters of the gRPC methods.
+    pub fn methods(&self) -> &Methods {
+        &self.methods
+    }
+
+    /// The open requests of clients.
+    pub fn open_requests(&self) -> Arc<OpenRequests> {
+        Arc::clone(&self.open_requests)
+    }
+
+    /// The traffic with clients.
+    pub fn client_bytes(&self) -> Arc<ClientBytes> {
+        Arc::clone(&self.client_bytes)
+    }
+
+    /// How long writing a group of entries to the log took, its sync included.
+    pub fn log_syncs(&self) -> &Durations {
+        &self.log_syncs
+    }
+
+    /// How long these metrics have existed.
+    pub fn age(&self) -> Duration {
+        self.created.elapsed()
+    }
+
+    /// Counts a failed write.
+    pub fn count_failed_proposal(&self) {
+        self.failed_proposals.increment(1);
+    }
+
+    /// Counts a range.
+    pub fn count_range(&self) {
+        self.ranges.increment(1);
+    }
+
+    /// Counts the grant of a lease.
+    pub fn count_lease(&self, ttl_seconds: i64) {
+        self.lease_ttls.record(ttl_seconds as f64);
+    }
+
+    /// Counts a connection that ended with an error.
+    pub fn count_broken_connection(&self) {
+        self.broken_connections.increment(1);
+    }
+
+    /// Counts a login with an unknown user or a wrong password.
+    pub fn count_failed_login(&self) {
+        self.failed_logins.increment(1);
+    }
+
+    /// Counts lines that are missing in the audit log.
+    pub fn count_lost_audit_lines(&self, lines: u64) {
+        self.lost_audit_lines.increment(lines);
+    }
+
+    /// Counts a health check.
+    pub fn count_health(&self, is_healthy: bool) {
+        if is_healthy { &self.health_ok } else { &self.health_failed }.increment(1);
+    }
+
+    fn render_status(&self, status: &NodeStatus) -> String {
+        gauges::set_status(&self.registry, status);
+        let mut known = self.known_alarms.lock().unwrap_or_else(PoisonError::into_inner);
+        gauges::set_alarms(&self.registry, &mut known, &status.alarms);
+        gauges::set_process(&self.registry);
+        gauges::set_open_requests(&self.registry, &self.open_requests);
+        gauges::set_client_bytes(&self.registry, &self.client_bytes);
+        self.registry.render()
+    }
+
+    fn count_leader_change(&self, leader: Option<NodeId>) {
+        let mut known = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        if leader.is_some() && *known != leader {
+            self.leader_changes.increment(1);
+        }
+        *known = leader;
+    }
+}
+
+impl Observer for Metrics {
+    fn notice(&self, notice: &Notice) {
+        match notice {
+            Notice::RoleChanged { leader, .. } => self.count_leader_change(*leader),
+            Notice::SteppedDown { reason, .. } => self.step_downs[*reason as usize].increment(1),
+            Notice::MembershipChanged { .. }
+            | Notice::SnapshotOffered { .. }
+            | Notice::NeedsAnotherSnapshot(_) => {}
+            Notice::RoundBegun(_) => self.read_rounds.increment(1),
+            Notice::Ignored { .. } => self.ignored.increment(1),
+            Notice::PeerRejected { .. } => self.rejected_peers.increment(1),
+            Notice::RoundTrip { peer, took } => {
+                gauges::record_round_trip(&self.registry, *peer, *took)
+            }
+            Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
+            Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
+            Notice::Failed { .. } => self.disk_failures.increment(1),
+        }
+    }
+
+    fn worker_ran(&self, worker: Worker, took: Duration) {
+        self.runs[worker as usize].record(took);
+        match worker {
+            Worker::Log => {
+                self.log_runs.record(took);
+                self.log_syncs.record(took);
+            }
+            Worker::Apply => self.apply_runs.record(took),
+            Worker::Raft | Worker::Fetch | Worker::Snapshot => {}
+        }
+    }
+
+    fn wants_spans(&self) -> bool {
+        self.traces.is_some()
+    }
+
+    fn span(&self, span: &Span) {
+        self.traces.iter().for_each(|traces| traces.record(span));
+    }
+}
+
+/// The upper bounds of the buckets for durations, in seconds: from a millisecond to eight seconds,
+/// doubling.
+const SECONDS: [f64; 14] = [
+    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
+    8.192,
+];
+
+/// The histogram of the TTLs of leases.
+const LEASE_TTLS: &str = "etcd_debugging_lease_ttl_total";
+
+/// The number of its buckets, as in etcd: up to one second, and up to each power of two after that.
+const LEASE_TTL_BUCKETS: i32 = 24;
+
+const METADATA: Metadata<'static> = Metadata::new("balsa", Level::INFO, None);
+
+/// Creates metrics and renders them as text.
+pub struct Registry {
+    recorder: PrometheusRecorder,
+    handle: PrometheusHandle,
+}
+
+impl Registry {
+    pub fn new() -> Registry {
+        let builder = PrometheusBuilder::new();
+        let seconds = Matcher::Suffix("_seconds".to_owned());
+        let lease_ttls = Matcher::Full(LEASE_TTLS.to_owned());
+        let powers: Vec<f64> = (0..LEASE_TTL_BUCKETS).map(|power| 2_f64.powi(power)).collect();
+        let builder = builder
+            .set_buckets_for_metric(seconds, &SECONDS)
+            .and_then(|builder| builder.set_buckets_for_metric(lease_ttls, &powers))
+            .expect("there are bounds, hence they can be set");
+        let recorder = builder.build_recorder();
+        let handle = recorder.handle();
+        Registry { recorder, handle }
+    }
+
+    /// A counter with these labels.
+    pub fn counter(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&'static str, String)],
+    ) -> Counter {
+        self.recorder.describe_counter(name.into(), None, help.into());
+        let counter = self.recorder.register_counter(&key(name, labels), &METADATA);
+        // So the counter is rendered before anything is counted.
+        counter.increment(0);
+        counter
+    }
+
+    /// A gauge with these labels.
+    pub fn gauge(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&'static str, String)],
+    ) -> Gauge {
+        self.recorder.describe_gauge(name.into(), None, help.into());
+        self.recorder.register_gauge(&key(name, labels), &METADATA)
+    }
+
+    /// A histogram of durations with these labels; its name ends in `_seconds`.
+    pub fn seconds(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&'static str, String)],
+    ) -> Histogram {
+        self.histogram(name, help, labels)
+    }
+
+    /// A histogram with these labels. [`Registry::new`] sets its buckets.
+    pub fn histogram(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        labels: &[(&'static str, String)],
+    ) -> Histogram {
+        self.recorder.describe_histogram(name.into(), None, help.into());
+        self.recorder.register_histogram(&key(name, labels), &METADATA)
+    }
+
+    /// All metrics as text.
+    pub fn render(&self) -> String {
+        self.handle.render()
+    }
+
+    /// Sorts recorded values into their buckets.
+    pub fn upkeep(&self) {
+        self.handle.run_upkeep();
+    }
+}
+
+fn key(name: &'static str, labels: &[(&'static str, String)]) -> Key {
+    let labels: Vec<Label> =
+        labels.iter().map(|(name, value)| Label::new(*name, value.clone())).collect();
+    Key::from_parts(name, labels)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Index, RoleName, Round, Term};
+
+    use kv_service::Header;
+    use kv_service::LeaseCounts;
+    use kv_statemachine::AlarmKind;
+    use kv_statemachine::watch::WatchCounts;
+
+    use super::*;
+
+    const ALARM_RAISED: &str =
+        "etcd_debugging_server_alarms{server_id=\"2b\",alarm_type=\"NOSPACE\"} 1";
+
+    fn status(leader: Option<NodeId>) -> NodeStatus {
+        NodeStatus {
+            header: Header { cluster: 1, member: NodeId(0x2a), term: Term(3) },
+            role: if leader.is_some() { RoleName::Leader } else { RoleName::Follower },
+            leader,
+            commit: Index(40),
+            applied: Index(39),
+            revision: 5,
+            db_bytes: 600,
+            db_bytes_in_use: 500,
+            lacks_space_for_snapshot: false,
+            keys: 7,
+            quota_bytes: Some(9),
+            free_bytes: Some(10),
+            alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(0x2b) }],
+            waiting: 8,
+            leases: LeaseCounts { existing: 3, granted: 5, renewed: 6, expired: 1 },
+            watches: WatchCounts { watchers: 4, ..WatchCounts::default() },
+        }
+    }
+
+    fn role_changed(leader: Option<NodeId>) -> Notice {
+        Notice::RoleChanged { role: RoleName::Follower, term: Term(1), leader }
+    }
+
+    #[track_caller]
+    fn assert_line(text: &str, line: &str) {
+        assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
+    }
+
+    #[test]
+    fn the_status_has_the_metric_names_of_etcd() {
+        let metrics = Metrics::new(false);
+        let text = metrics.render_status(&status(Some(NodeId(0x2a))));
+        for line in [
+            "etcd_server_has_leader 1",
+            "etcd_server_is_leader 1",
+            "etcd_server_is_learner 0",
+            "etcd_server_proposals_committed_total 40",
+            "etcd_server_proposals_applied_total 39",
+            "etcd_server_proposals_pending 8",
+            "etcd_server_id{server_id=\"2a\"} 1",
+            "etcd_server_version{server_version=\"3.6.0\"} 1",
+            "etcd_mvcc_db_total_size_in_bytes 600",
+            "etcd_debugging_mvcc_keys_total 7",
+            "etcd_server_quota_backend_bytes 9",
+            "balsa_disk_free_bytes 10",
+            "balsa_leases 3",
+            "etcd_debugging_mvcc_watcher_total 4",
+            "etcd_debugging_lease_granted_total 5",
+            "etcd_debugging_lease_revoked_total 2",
+            "etcd_debugging_lease_renewed_total 6",
+            "etcd_server_lease_expired_total 1",
+            "# TYPE etcd_debugging_lease_ttl_total histogram",
+            ALARM_RAISED,
+            "# TYPE etcd_server_leader_changes_seen_total counter",
+            "# TYPE etcd_disk_wal_fsync_duration_seconds histogram",
+        ] {
+            assert_line(&text, line);
+        }
+        let without = NodeStatus { alarms: Vec::new(), ..status(None) };
+        let text = metrics.render_status(&without);
+        assert_line(&text, &ALARM_RAISED.replace("} 1", "} 0"));
+        assert_line(&text, "etcd_server_has_leader 0");
+        assert_line(&text, "etcd_server_is_leader 0");
+    }
+
+    #[test]
+    fn only_a_different_leader_counts_as_a_change() {
+        let metrics = Metrics::new(false);
+        let (one, two) = (Some(NodeId(1)), Some(NodeId(2)));
+        for leader in [None, one, one, None, one, two] {
+            metrics.notice(&role_changed(leader));
+        }
+        let text = metrics.render_status(&status(two));
+        assert_line(&text, "etcd_server_leader_changes_seen_total 3");
+    }
+
+    #[test]
+    fn the_reason_of_a_step_down_is_counted() {
+        let metrics = Metrics::new(false);
+        let reason = StepDownReason::QuorumLost;
+        metrics.notice(&Notice::SteppedDown { reason, other: None });
+        let text = metrics.render_status(&status(None));
+        assert_line(&text, "balsa_leader_step_downs_total{reason=\"QuorumLost\"} 1");
+        assert_line(&text, "balsa_leader_step_downs_total{reason=\"LaterTerm\"} 0");
+    }
+
+    #[test]
+    fn without_a_quota_the_disk_limits_the_state() {
+        let metrics = Metrics::new(false);
+        let quota_metric = |quota_bytes, free_bytes| {
+            let status = NodeStatus { quota_bytes, free_bytes, ..status(None) };
+            let text = metrics.render_status(&status);
+            let found = text.lines().find_map(|line| {
+                line.strip_prefix("etcd_server_quota_backend_bytes ").map(str::to_owned)
+            });
+            found.expect("the metric exists").parse::<f64>().expect("a number")
+        };
+        assert_eq!(quota_metric(Some(9), Some(10)), 9.0);
+        assert_eq!(quota_metric(None, Some(10)), 610.0);
+        assert!(quota_metric(None, None) > 1e18, "without any limit the value is huge");
+    }
+
+    #[test]
+    fn rounds_of_reads_are_counted() {
+        let metrics = Metrics::new(false);
+        metrics.notice(&Notice::RoundBegun(Round(7)));
+        metrics.notice(&Notice::RoundBegun(Round(8)));
+        let text = metrics.render_status(&status(None));
+        assert_line(&text, "balsa_read_index_rounds_total 2");
+    }
+
+    #[test]
+    fn durations_are_counted_with_a_small_error() {
+        let durations = Durations::new();
+        for duration in [Duration::ZERO, Duration::from_micros(1000), Duration::MAX] {
+            durations.record(duration);
+            durations.record(duration);
+        }
+        assert_eq!(durations.read(), [(0, 2), (1023, 2), ((1 << 40) - 1, 2)]);
+    }
+
+    #[test]
+    fn a_run_of_the_log_worker_counts_as_a_sync() {
+        let metrics = Metrics::new(false);
+        metrics.worker_ran(Worker::Log, Duration::from_millis(3));
+        metrics.worker_ran(Worker::Raft, Duration::from_millis(3));
+        let text = metrics.render_status(&status(None));
+        assert_line(&text, "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.002\"} 0");
+        assert_line(&text, "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.004\"} 1");
+        assert_line(&text, "etcd_disk_wal_fsync_duration_seconds_count 1");
+        assert_line(&text, "etcd_disk_backend_commit_duration_seconds_count 0");
+    }
+}

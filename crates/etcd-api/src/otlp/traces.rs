@@ -1,0 +1,237 @@
+//! The spans of clients' calls.
+//!
+//! A call that is sampled has one span with the name of its method, as in etcd. All other spans are
+//! its children: `admission` until the first request to the replica, the [steps in the
+//! replicas](Span) of all members, and `answer` after the last request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use http::HeaderMap;
+use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, TraceFlags,
+    TraceState, TracerProvider as _,
+};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_otlp::WithTonicConfig as _;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracer, SdkTracerProvider, SpanData,
+    SpanExporter,
+};
+use raft_net::TraceContext;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Code;
+
+use super::{Collector, EXPORT_TIMEOUT, FailureLog};
+use raft_replica::{Span, Trace};
+
+/// How many spans may wait for the collector. Further ones are dropped.
+const QUEUE_SPANS: usize = 16_384;
+/// How long spans are collected before they are sent.
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a stop waits until the last spans are sent.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Samples calls, and sends their spans to a collector. Pass it to
+/// [`Metrics::with_traces`](crate::Metrics::with_traces).
+#[derive(Debug)]
+pub struct Traces {
+    provider: SdkTracerProvider,
+    tracer: SdkTracer,
+    propagator: TraceContextPropagator,
+    ended: AtomicU64,
+    sent: Arc<AtomicU64>,
+}
+
+impl Traces {
+    /// A call with a `traceparent` header is sampled if the header says so. Of the others,
+    /// `per_million` are sampled. The connection to the collector runs on the current tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// If a variable `OTEL_EXPORTER_OTLP_…` is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Outside a tokio runtime.
+    pub fn start(collector: &Collector, per_million: u32) -> Result<Arc<Traces>, String> {
+        let builder = opentelemetry_otlp::SpanExporter::builder().with_tonic();
+        let otlp = builder.with_channel(collector.connect()).build();
+        let sent = Arc::default();
+        let exporter = Exporter {
+            otlp: otlp.map_err(|error| error.to_string())?,
+            runtime: Handle::current(),
+            sent: Arc::clone(&sent),
+            failures: FailureLog::new("traces", collector),
+        };
+        let batches = BatchConfigBuilder::default()
+            .with_max_queue_size(QUEUE_SPANS)
+            .with_scheduled_delay(SEND_INTERVAL);
+        let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches.build());
+        let share = Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6);
+        let provider = SdkTracerProvider::builder()
+            .with_span_processor(processor.build())
+            .with_sampler(Sampler::ParentBased(Box::new(share)))
+            .with_resource(collector.resource())
+            .build();
+        tracing::info!(address = %collector.address.0, per_million, "distributed tracing enabled");
+        let (tracer, propagator) = (provider.tracer("balsa"), TraceContextPropagator::new());
+        Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
+    }
+
+    /// Sends the spans that wait, for a second at most. Later spans are dropped.
+    pub async fn shutdown(&self) {
+        let provider = self.provider.clone();
+        let shutdown = move || provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(shutdown).await {
+            tracing::warn!(%error, "the last traces are lost");
+        }
+    }
+
+    /// How many spans have ended, and how many of them the collector has taken.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (self.ended.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
+    }
+
+    /// Begins the span of a call to this path, if the call is sampled.
+    pub(crate) fn start_call(
+        self: &Arc<Self>,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<CallSpan> {
+        let parent = self.propagator.extract_with_context(&Context::new(), &Headers(headers));
+        let builder = SpanBuilder::from_name("").with_kind(SpanKind::Server);
+        let start = SystemTime::now();
+        let mut span = builder.with_start_time(start).start_with_context(&self.tracer, &parent);
+        if !span.span_context().is_sampled() {
+            return None;
+        }
+        let name = path.trim_start_matches('/');
+        let (service, method) = name.split_once('/').unwrap_or_default();
+        span.update_name(name.to_owned());
+        span.set_attributes([
+            KeyValue::new("rpc.system", "grpc"),
+            KeyValue::new("rpc.service", service.to_owned()),
+            KeyValue::new("rpc.method", method.to_owned()),
+        ]);
+        let context = TraceContext {
+            trace_id: u128::from_be_bytes(span.span_context().trace_id().to_bytes()),
+            span_id: u64::from_be_bytes(span.span_context().span_id().to_bytes()),
+        };
+        Some(CallSpan {
+            traces: Arc::clone(self),
+            span,
+            context,
+            start,
+            trace: Trace::new(context),
+        })
+    }
+
+    /// Queues a span for the collector.
+    pub(crate) fn record(&self, span: &Span) {
+        let TraceContext { trace_id, span_id } = span.parent;
+        let (flags, state) = (TraceFlags::SAMPLED, TraceState::NONE);
+        let parent = SpanContext::new(trace_id.into(), span_id.into(), flags, false, state);
+        let parent = Context::new().with_remote_span_context(parent);
+        let mut builder = SpanBuilder::from_name(span.name).with_start_time(span.start);
+        if let Some(entry) = span.entry {
+            builder = builder.with_attributes([
+                KeyValue::new("raft.term", entry.term.0.cast_signed()),
+                KeyValue::new("raft.index", entry.index.0.cast_signed()),
+            ]);
+        }
+        self.ended.fetch_add(1, Ordering::Relaxed);
+        let mut started = builder.start_with_context(&self.tracer, &parent);
+        if let Some(error) = span.error {
+            started.set_status(Status::error(error.to_string()));
+        }
+        started.end_with_timestamp(span.end);
+    }
+}
+
+/// The span of a call in progress.
+pub struct CallSpan {
+    traces: Arc<Traces>,
+    span: opentelemetry_sdk::trace::Span,
+    context: TraceContext,
+    start: SystemTime,
+    /// The call's requests to the replica must be made in this trace.
+    pub trace: Arc<Trace>,
+}
+
+impl CallSpan {
+    /// Ends the span with the status of the call.
+    pub fn end(mut self, code: Code) {
+        let now = SystemTime::now();
+        let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
+        let answer = self.trace.last_answer().map(|start| ("answer", start, now));
+        for (name, start, end) in admission.into_iter().chain(answer) {
+            let parent = self.context;
+            self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
+        }
+        self.span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
+        // By OpenTelemetry's conventions, only these codes are errors of the server.
+        if let Code::Unknown
+        | Code::DeadlineExceeded
+        | Code::Unimplemented
+        | Code::Internal
+        | Code::Unavailable
+        | Code::DataLoss = code
+        {
+            self.span.set_status(Status::error(format!("{code:?}")));
+        }
+        self.traces.ended.fetch_add(1, Ordering::Relaxed);
+        self.span.end_with_timestamp(now);
+    }
+}
+
+/// The headers of a call, for the propagator.
+struct Headers<'a>(&'a HeaderMap);
+
+impl Extractor for Headers<'_> {
+    /// A `tracestate` may have 512 bytes (W3C Trace Context, 3.3.1.5). A longer one would be kept
+    /// with each span in the queue.
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).filter(|value| value.len() <= 512)?.to_str().ok()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.keys().map(http::HeaderName::as_str).collect()
+    }
+}
+
+/// The library's exporter, with a time limit, a count and a log of failures.
+#[derive(Debug)]
+struct Exporter {
+    otlp: opentelemetry_otlp::SpanExporter,
+    /// Runs the timer. Exports run on a thread of the library, which has no timers.
+    runtime: Handle,
+    sent: Arc<AtomicU64>,
+    failures: FailureLog,
+}
+
+impl SpanExporter for Exporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let spans = batch.len() as u64;
+        let timer = self.runtime.spawn(async { tokio::time::sleep(EXPORT_TIMEOUT).await });
+        let result = tokio::select! {
+            result = self.otlp.export(batch) => result,
+            _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)),
+        };
+        if result.is_ok() {
+            self.sent.fetch_add(spans, Ordering::Relaxed);
+        }
+        self.failures.record(result.as_ref().err().map(ToString::to_string));
+        result
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.otlp.set_resource(resource);
+    }
+}

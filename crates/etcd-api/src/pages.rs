@@ -1,0 +1,313 @@
+//! Health checks, versions and metrics over plain HTTP. Paths, bodies and codes are those of etcd.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::routing::any;
+use http::{HeaderValue, Method, Response, StatusCode, header};
+use kv_statemachine::{KeyRange, RangeRequest};
+
+use crate::metrics::Metrics;
+use kv_service::Client;
+use kv_service::Consistency;
+use kv_service::Error;
+use kv_statemachine::AlarmKind;
+
+const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const PROMETHEUS: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// What the pages need.
+#[derive(Clone)]
+pub struct Pages {
+    client: Client,
+    metrics: Arc<Metrics>,
+}
+
+/// The query parameters, in order.
+type Parameters = Query<Vec<(String, String)>>;
+
+/// All pages.
+pub fn router(client: Client, metrics: Arc<Metrics>) -> Router {
+    let pages = Pages { client, metrics };
+    Router::new()
+        .route("/version", any(version))
+        .merge(status_pages(pages.clone()))
+        .with_state(pages)
+}
+
+/// The pages for monitoring: metrics and health checks.
+pub fn metrics_router(client: Client, metrics: Arc<Metrics>) -> Router {
+    let pages = Pages { client, metrics };
+    Router::new().merge(status_pages(pages.clone())).with_state(pages)
+}
+
+fn status_pages(pages: Pages) -> Router<Pages> {
+    let router = Router::new().route("/metrics", any(metrics)).route("/health", any(health));
+    add_probes(router).with_state(pages)
+}
+
+async fn version(method: Method) -> Response<Body> {
+    if method != Method::GET {
+        return not_allowed();
+    }
+    let (api, own) = (crate::API_VERSION, crate::BALSA_VERSION);
+    let body = format!(
+        r#"{{"etcdserver":"{api}","etcdcluster":"{api}","storage":"{api}","balsa":"{own}"}}"#
+    );
+    page(StatusCode::OK, JSON, body)
+}
+
+async fn metrics(State(pages): State<Pages>, method: Method) -> Response<Body> {
+    if method != Method::GET && method != Method::HEAD {
+        return not_allowed();
+    }
+    page(StatusCode::OK, PROMETHEUS, pages.metrics.render(&pages.client))
+}
+
+fn page(status: StatusCode, kind: HeaderValue, body: String) -> Response<Body> {
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}
+
+/// The response for an unknown path.
+pub fn not_found() -> Response<Body> {
+    failure(StatusCode::NOT_FOUND, "404 page not found")
+}
+
+/// An error in the form of Go's HTTP server.
+pub fn failure(status: StatusCode, text: &str) -> Response<Body> {
+    let mut response = page(status, PLAIN, format!("{text}\n"));
+    let nosniff = HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
+    response
+}
+
+fn not_allowed() -> Response<Body> {
+    let mut response = failure(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+/// All values of a query parameter that are not empty.
+fn values(parameters: &[(String, String)], name: &str) -> BTreeSet<String> {
+    let of_name = parameters.iter().filter(|(key, value)| key == name && !value.is_empty());
+    of_name.map(|(_, value)| value.clone()).collect()
+}
+
+/// `/health`: whether the node can serve requests. `serializable=true` checks only this node, not
+/// the cluster; `exclude=ALARM` ignores an alarm.
+pub async fn health(
+    State(pages): State<Pages>,
+    method: Method,
+    parameters: Parameters,
+) -> Response<Body> {
+    if method != Method::GET {
+        return not_allowed();
+    }
+    let serializable = parameters.iter().find(|(key, _)| key == "serializable");
+    let is_serializable = serializable.is_some_and(|(_, value)| value == "true");
+    let excluded = values(&parameters, "exclude");
+    let problem = check_health(&pages, is_serializable, &excluded).await.err();
+    pages.metrics.count_health(problem.is_none());
+    let (health, reason) = match &problem {
+        None => ("true", ""),
+        Some(reason) => ("false", reason.as_str()),
+    };
+    let reason = serde_json::Value::from(reason);
+    let body = format!(r#"{{"health":"{health}","reason":{reason}}}"#);
+    match problem {
+        None => page(StatusCode::OK, PLAIN, body),
+        Some(reason) => {
+            tracing::warn!(reason, "health check failed");
+            failure(StatusCode::SERVICE_UNAVAILABLE, &body)
+        }
+    }
+}
+
+/// Returns an error if the node is not healthy.
+async fn check_health(
+    pages: &Pages,
+    is_serializable: bool,
+    excluded: &BTreeSet<String>,
+) -> Result<(), String> {
+    let alarms = pages.client.status().alarms;
+    if let Some(alarm) = alarms.iter().find(|alarm| !excluded.contains(&alarm.kind.to_string())) {
+        return Err(match alarm.kind {
+            AlarmKind::NO_SPACE | AlarmKind::CORRUPT => format!("ALARM {}", alarm.kind),
+            _ => "ALARM UNKNOWN".to_owned(),
+        });
+    }
+    if !is_serializable && !pages.client.has_leader() {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    let read = read_one_key(pages, is_serializable).await;
+    read.map_err(|error| format!("RANGE ERROR:{error}"))
+}
+
+/// Reads one key, as a client would.
+pub async fn read_one_key(pages: &Pages, is_serializable: bool) -> Result<(), Error> {
+    let consistency =
+        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+    let all = KeyRange::from_key(&b"\0"[..]);
+    let request = RangeRequest { limit: 1, keys_only: true, ..RangeRequest::of(all) };
+    pages.client.range(request, consistency).await.map(|_| ())
+}
+
+/// One check of `/livez` (whether to restart the node) or `/readyz` (whether to send clients to
+/// it). Each check also has its own page below these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Check {
+    /// The alarm CORRUPT is not raised.
+    DataCorruption,
+    /// The node can read its local state.
+    SerializableRead,
+    /// The node can do a linearizable read.
+    LinearizableRead,
+    /// The node is not a learner.
+    NonLearner,
+}
+
+const LIVE: [Check; 1] = [Check::SerializableRead];
+const READY: [Check; 4] =
+    [Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+
+/// Adds `/livez` and `/readyz`, the probes of Kubernetes.
+pub fn add_probes(router: Router<Pages>) -> Router<Pages> {
+    router
+        .route("/livez", any(livez))
+        .route("/livez/{check}", any(livez_check))
+        .route("/readyz", any(readyz))
+        .route("/readyz/{check}", any(readyz_check))
+}
+
+async fn livez(
+    State(pages): State<Pages>,
+    method: Method,
+    parameters: Parameters,
+) -> Response<Body> {
+    answer_probe(&pages, &method, &LIVE, &parameters).await
+}
+
+async fn readyz(
+    State(pages): State<Pages>,
+    method: Method,
+    parameters: Parameters,
+) -> Response<Body> {
+    answer_probe(&pages, &method, &READY, &parameters).await
+}
+
+async fn livez_check(
+    State(pages): State<Pages>,
+    method: Method,
+    Path(name): Path<String>,
+    parameters: Parameters,
+) -> Response<Body> {
+    answer_check(&pages, &method, &LIVE, &name, &parameters).await
+}
+
+async fn readyz_check(
+    State(pages): State<Pages>,
+    method: Method,
+    Path(name): Path<String>,
+    parameters: Parameters,
+) -> Response<Body> {
+    answer_check(&pages, &method, &READY, &name, &parameters).await
+}
+
+async fn answer_check(
+    pages: &Pages,
+    method: &Method,
+    checks: &[Check],
+    name: &str,
+    parameters: &Parameters,
+) -> Response<Body> {
+    match checks.iter().find(|check| check.name() == name) {
+        // A check that is requested by name cannot be excluded.
+        Some(check) => run_checks(pages, method, &[*check], &BTreeSet::new(), parameters).await,
+        None => not_found(),
+    }
+}
+
+async fn answer_probe(
+    pages: &Pages,
+    method: &Method,
+    checks: &[Check],
+    parameters: &Parameters,
+) -> Response<Body> {
+    run_checks(pages, method, checks, &values(parameters, "exclude"), parameters).await
+}
+
+/// Runs the checks that are not excluded, and returns their results.
+async fn run_checks(
+    pages: &Pages,
+    method: &Method,
+    checks: &[Check],
+    excluded: &BTreeSet<String>,
+    parameters: &Parameters,
+) -> Response<Body> {
+    if method != Method::GET {
+        return not_allowed();
+    }
+    let mut lines = String::new();
+    let mut is_healthy = true;
+    for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
+        let name = check.name();
+        match check.run(pages).await {
+            Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
+            Err(reason) => {
+                is_healthy = false;
+                lines.push_str(&format!("[-]{name} failed: {reason}\n"));
+            }
+        }
+    }
+    if !is_healthy {
+        tracing::warn!(checks = lines, "health check failed");
+        return failure(StatusCode::SERVICE_UNAVAILABLE, &lines);
+    }
+    let is_verbose = parameters.iter().any(|(key, _)| key == "verbose");
+    let body = if is_verbose { lines + "ok\n" } else { "ok\n".to_owned() };
+    let mut response = page(StatusCode::OK, PLAIN, body);
+    let nosniff = HeaderValue::from_static("nosniff");
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
+    response
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Check::DataCorruption => "data_corruption",
+            Check::SerializableRead => "serializable_read",
+            Check::LinearizableRead => "linearizable_read",
+            Check::NonLearner => "non_learner",
+        }
+    }
+
+    async fn run(self, pages: &Pages) -> Result<(), String> {
+        match self {
+            Check::DataCorruption => {
+                let alarms = pages.client.status().alarms;
+                match alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
+                    true => Err("alarm activated: CORRUPT".to_owned()),
+                    false => Ok(()),
+                }
+            }
+            Check::SerializableRead => {
+                read_one_key(pages, true).await.map_err(|error| error.to_string())
+            }
+            Check::LinearizableRead => {
+                read_one_key(pages, false).await.map_err(|error| error.to_string())
+            }
+            Check::NonLearner if pages.client.status().is_learner() => {
+                Err("not supported for learner".to_owned())
+            }
+            Check::NonLearner => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Routes each path to its service or page.
+
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::task::{self, Poll};
+
+use axum::Router;
+use axum::body::Body;
+use axum::middleware::from_fn_with_state;
+use http::{Request, Response, header};
+use proto::balsa::monitor::v1::monitor_server::MonitorServer;
+use proto::etcdserverpb::auth_server::AuthServer;
+use proto::etcdserverpb::cluster_server::ClusterServer;
+use proto::etcdserverpb::kv_server::KvServer;
+use proto::etcdserverpb::lease_server::LeaseServer;
+use proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use proto::etcdserverpb::watch_server::WatchServer;
+use proto::v3electionpb::election_server::ElectionServer;
+use proto::v3lockpb::lock_server::LockServer;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::server::NamedService;
+use tonic_health::server::{HealthReporter, health_reporter};
+use tower_service::Service;
+
+use crate::access::{self, Access};
+use crate::admission::{Admission, RequestBody, RequestLimits};
+use crate::auth::Authenticator;
+use crate::go_grpc::unknown_method;
+use crate::metrics::{Counted, Metrics};
+use crate::options::Options;
+use crate::service::{
+    AuthService, ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
+    MonitorService, WatchService,
+};
+use crate::{gateway, pages, status};
+use kv_service::Client;
+
+/// The routers for the kinds of sockets.
+pub struct Routers {
+    /// For gRPC and HTTP.
+    pub all: Router,
+    /// For gRPC alone.
+    pub grpc: Router,
+    /// For HTTP alone.
+    pub http: Router,
+    /// For metrics and health checks alone.
+    pub metrics: Router,
+    /// Sets the answer of gRPC's own health check.
+    pub health: HealthReporter,
+}
+
+impl Routers {
+    /// The services end their long streams when `stop` is cancelled.
+    pub fn new(
+        client: &Client,
+        authenticator: Arc<Authenticator>,
+        metrics: &Arc<Metrics>,
+        options: &Options,
+        stop: &CancellationToken,
+    ) -> Routers {
+        let (health, health_service) = health_reporter();
+        let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
+        let services = Services {
+            router: Router::new(),
+            authenticator: Arc::clone(&authenticator),
+            metrics: Arc::clone(metrics),
+            message_bytes: options.message_bytes(),
+        };
+        // Answers have no size limit except that of gRPC itself.
+        let (max_request_bytes, max_response_bytes) = (options.message_bytes(), i32::MAX as usize);
+        let kv = KvServer::new(KvService::new(context.clone()))
+            .max_decoding_message_size(max_request_bytes)
+            .max_encoding_message_size(max_response_bytes);
+        let lease = LeaseServer::new(LeaseService::new(context.clone()))
+            .max_decoding_message_size(max_request_bytes)
+            .max_encoding_message_size(max_response_bytes);
+        let cluster = ClusterServer::new(ClusterService::new(context.clone()))
+            .max_decoding_message_size(max_request_bytes);
+        let watch = WatchServer::new(WatchService::new(context.clone()))
+            .max_decoding_message_size(max_request_bytes)
+            .max_encoding_message_size(max_response_bytes);
+        let locks = LockService::new(context.clone());
+        let lock = LockServer::new(locks.clone()).max_decoding_message_size(max_request_bytes);
+        let election = ElectionServer::new(locks)
+            .max_decoding_message_size(max_request_bytes)
+            .max_encoding_message_size(max_response_bytes);
+        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()))
+            .max_decoding_message_size(max_request_bytes);
+        let auth = AuthServer::new(AuthService::new(context.clone(), Arc::clone(&authenticator)))
+            .max_decoding_message_size(max_request_bytes);
+        let monitor = MonitorServer::new(MonitorService::new(context))
+            .max_decoding_message_size(max_request_bytes);
+        // The services for operators have no limits, so they work however many clients there are.
+        let services = services.add_bounded(kv, options.limits());
+        let services = services.add_bounded(lease, options.limits());
+        let services = services.add(auth).add(cluster).add(maintenance).add(monitor);
+        // Watches have limits of their own; see `kv_statemachine::limits`. A request that
+        // waits for a lock uses a watch.
+        let services = services.add(watch).add(lock).add(election).add(health_service);
+        let grpc = with_reflection(services).router;
+        let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
+        let grpc = grpc.fallback_service(fallback.clone());
+        let mut http = pages::router(client.clone(), Arc::clone(metrics));
+        if options.has_gateway {
+            http = http.merge(gateway::router(
+                grpc.clone(),
+                Some(authenticator),
+                metrics.open_requests(),
+                options,
+            ));
+        }
+        let access = Access {
+            hosts: options.allowed_hosts.clone(),
+            origins: options.allowed_origins.clone(),
+        };
+        let http = http
+            .fallback_service(fallback.clone())
+            .layer(from_fn_with_state(Arc::new(access), access::check));
+        let monitoring = pages::metrics_router(client.clone(), Arc::clone(metrics));
+        Routers {
+            all: grpc.clone().fallback_service(http.clone()),
+            grpc,
+            http,
+            metrics: monitoring.fallback_service(fallback),
+            health,
+        }
+    }
+}
+
+/// Collects gRPC services, each at the path of its name.
+struct Services {
+    router: Router,
+    authenticator: Arc<Authenticator>,
+    metrics: Arc<Metrics>,
+    message_bytes: usize,
+}
+
+impl Services {
+    fn add<S: GrpcService>(self, service: S) -> Services {
+        let admission = self.admission(service);
+        self.route(admission)
+    }
+
+    /// Adds a service with limits on open requests.
+    fn add_bounded<S: GrpcService>(self, service: S, limits: RequestLimits) -> Services {
+        let admission = self.admission(service);
+        let admission = admission.with_limits(self.metrics.open_requests(), limits);
+        self.route(admission)
+    }
+
+    fn admission<S>(&self, service: S) -> Admission<S> {
+        let authenticator = Arc::clone(&self.authenticator);
+        Admission::new(service, authenticator, self.message_bytes, self.metrics.client_bytes())
+    }
+
+    fn route<S: GrpcService>(self, admission: Admission<S>) -> Services {
+        let path = format!("/{}/{{*method}}", S::NAME);
+        let counted = Counted::new(admission, Arc::clone(&self.metrics));
+        Services { router: self.router.route_service(&path, counted), ..self }
+    }
+}
+
+/// A generated gRPC service.
+trait GrpcService:
+    Service<
+        Request<RequestBody>,
+        Response = Response<tonic::body::Body>,
+        Error = Infallible,
+        Future: Send + 'static,
+    > + NamedService
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> GrpcService for S where
+    S: Service<
+            Request<RequestBody>,
+            Response = Response<tonic::body::Body>,
+            Error = Infallible,
+            Future: Send + 'static,
+        > + NamedService
+        + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// Adds gRPC reflection, with which clients can list the services and their messages.
+fn with_reflection(services: Services) -> Services {
+    let builder = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .with_service_name("etcdserverpb.KV")
+            .with_service_name("etcdserverpb.Lease")
+            .with_service_name("etcdserverpb.Cluster")
+            .with_service_name("etcdserverpb.Maintenance")
+            .with_service_name("etcdserverpb.Watch")
+            .with_service_name("etcdserverpb.Auth")
+            .with_service_name("v3lockpb.Lock")
+            .with_service_name("v3electionpb.Election")
+            .with_service_name("balsa.monitor.v1.Monitor")
+            .with_service_name("grpc.health.v1.Health")
+    };
+    let valid = "the descriptors were encoded when this was built";
+    services.add(builder().build_v1().expect(valid)).add(builder().build_v1alpha().expect(valid))
+}
+
+/// Answers all paths without a service or page: methods of etcd that are not implemented yet, and
+/// unknown paths. The answer is a gRPC status for gRPC requests, and HTTP 404 for others.
+#[derive(Clone)]
+pub struct Fallback {
+    metrics: Arc<Metrics>,
+}
+
+impl Fallback {
+    pub fn new(metrics: Arc<Metrics>) -> Fallback {
+        Fallback { metrics }
+    }
+
+    fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
+        let content = request.headers().get(header::CONTENT_TYPE);
+        if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
+            return self.rejection(request.uri().path()).into_http();
+        }
+        pages::not_found()
+    }
+
+    fn rejection(&self, path: &str) -> Status {
+        let name = path.strip_prefix('/').unwrap_or(path);
+        if self.metrics.methods().get(path).is_some() {
+            return status::not_served(name);
+        }
+        match name.rsplit_once('/') {
+            Some((service, _)) if !self.metrics.methods().has_service(service) => {
+                Status::unimplemented(format!("unknown service {service}"))
+            }
+            _ => unknown_method(path),
+        }
+    }
+}
+
+impl<B> Service<Request<B>> for Fallback {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        ready(Ok(self.answer(&request)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+
+    use super::*;
+
+    fn response_to(path: &str, content: &str) -> Response<Body> {
+        let request = Request::post(path).header(header::CONTENT_TYPE, content).body(());
+        let fallback = Fallback::new(Arc::new(Metrics::new(false)));
+        fallback.answer(&request.expect("the request is valid"))
+    }
+
+    #[test]
+    fn unknown_grpc_methods_are_unimplemented() {
+        for (path, message) in [
+            (
+                "/etcdserverpb.Watch/Watch",
+                "etcdserverpb.Watch/Watch is not served by this version of balsa",
+            ),
+            ("/etcdserverpb.KV/Nope", "unknown method Nope for service etcdserverpb.KV"),
+            ("/other.Service/Method", "unknown service other.Service"),
+            ("/etcdserverpb.KV", "malformed method name: \"/etcdserverpb.KV\""),
+        ] {
+            let response = response_to(path, "application/grpc+proto");
+            let status = Status::from_header_map(response.headers()).expect("it has a status");
+            assert_eq!(status.code(), tonic::Code::Unimplemented);
+            assert_eq!(status.message(), message);
+        }
+    }
+
+    #[test]
+    fn an_http_request_for_a_grpc_method_gets_a_404() {
+        let response = response_to("/etcdserverpb.Watch/Watch", "application/json");
+        assert_eq!(response.status(), StatusCode::NOT_FOUND);
+    }
+}

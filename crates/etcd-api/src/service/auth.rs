@@ -1,0 +1,238 @@
+//! The service `etcdserverpb.Auth`.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use kv_statemachine::codec::auth::{permission_message, read_permission};
+use proto::etcdserverpb::{self as wire, auth_server::Auth};
+use tonic::{Request, Response, Status};
+
+use super::{Context, OnLearner};
+use crate::auth::{Authenticator, Remote};
+use crate::status;
+use kv_service::Error;
+use kv_statemachine::KeyRange;
+use kv_statemachine::auth::AuthChange;
+use kv_statemachine::auth::AuthError;
+use kv_statemachine::auth::AuthStatus;
+
+/// Logins, users and roles.
+pub struct AuthService {
+    context: Context,
+    authenticator: Arc<Authenticator>,
+}
+
+type Answer<T> = Result<Response<T>, Status>;
+type Header = Option<wire::ResponseHeader>;
+
+impl AuthService {
+    pub fn new(context: Context, authenticator: Arc<Authenticator>) -> AuthService {
+        AuthService { context, authenticator }
+    }
+
+    fn header(&self) -> Header {
+        Some(self.context.header(self.context.client.revision()))
+    }
+
+    async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
+        let context = self.context.admit(request, OnLearner::Reject)?;
+        context.client.change_auth(change).await.map_err(|error| context.write_error(&error))?;
+        Ok(self.header())
+    }
+
+    /// The hash of a new password. Instead of the password, a client may give the hash in base64.
+    /// With neither, the hash is empty, and no password matches it.
+    async fn hash(&self, password: &str, hash: &str) -> Result<Bytes, Error> {
+        match password {
+            "" => Ok(BASE64_STANDARD.decode(hash).map_err(|_| AuthError::NoPassword)?.into()),
+            _ => self.context.client.hash_password(password).await,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for AuthService {
+    async fn authenticate(
+        &self,
+        request: Request<wire::AuthenticateRequest>,
+    ) -> Answer<wire::AuthenticateResponse> {
+        self.context.admit(&request, OnLearner::Reject)?;
+        let wire::AuthenticateRequest { name, password } = request.get_ref();
+        let remote = Remote::of(request.extensions());
+        let token = self.authenticator.login(name, password, &remote).await?;
+        Ok(Response::new(wire::AuthenticateResponse { header: self.header(), token }))
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<wire::AuthStatusRequest>,
+    ) -> Answer<wire::AuthStatusResponse> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        context.client.ready().await.map_err(status::of_error)?;
+        let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
+            context.client.auth_status();
+        Ok(Response::new(wire::AuthStatusResponse {
+            header: self.header(),
+            enabled,
+            auth_revision,
+        }))
+    }
+
+    async fn auth_enable(
+        &self,
+        request: Request<wire::AuthEnableRequest>,
+    ) -> Answer<wire::AuthEnableResponse> {
+        let header = self.change(&request, AuthChange::SetEnabled(true)).await?;
+        Ok(Response::new(wire::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<wire::AuthDisableRequest>,
+    ) -> Answer<wire::AuthDisableResponse> {
+        let header = self.change(&request, AuthChange::SetEnabled(false)).await?;
+        Ok(Response::new(wire::AuthDisableResponse { header }))
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<wire::AuthUserAddRequest>,
+    ) -> Answer<wire::AuthUserAddResponse> {
+        let wire::AuthUserAddRequest { name: user, password, options, hashed_password } =
+            request.get_ref().clone();
+        let password_hash = match options {
+            Some(options) if options.no_password => None,
+            // As in etcd, a new user may have the empty password.
+            _ if hashed_password.is_empty() => {
+                Some(self.context.client.hash_password(&password).await.map_err(status::of_error)?)
+            }
+            _ => Some(self.hash(&password, &hashed_password).await.map_err(status::of_error)?),
+        };
+        let header = self.change(&request, AuthChange::AddUser { user, password_hash }).await?;
+        Ok(Response::new(wire::AuthUserAddResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<wire::AuthUserChangePasswordRequest>,
+    ) -> Answer<wire::AuthUserChangePasswordResponse> {
+        let wire::AuthUserChangePasswordRequest { name: user, password, hashed_password } =
+            request.get_ref().clone();
+        let password_hash =
+            self.hash(&password, &hashed_password).await.map_err(status::of_error)?;
+        let header =
+            self.change(&request, AuthChange::ChangePassword { user, password_hash }).await?;
+        Ok(Response::new(wire::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<wire::AuthUserDeleteRequest>,
+    ) -> Answer<wire::AuthUserDeleteResponse> {
+        let wire::AuthUserDeleteRequest { name: user } = request.get_ref().clone();
+        let header = self.change(&request, AuthChange::DeleteUser { user }).await?;
+        Ok(Response::new(wire::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<wire::AuthUserGrantRoleRequest>,
+    ) -> Answer<wire::AuthUserGrantRoleResponse> {
+        let wire::AuthUserGrantRoleRequest { user, role } = request.get_ref().clone();
+        let header = self.change(&request, AuthChange::GrantRole { user, role }).await?;
+        Ok(Response::new(wire::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<wire::AuthUserRevokeRoleRequest>,
+    ) -> Answer<wire::AuthUserRevokeRoleResponse> {
+        let wire::AuthUserRevokeRoleRequest { name: user, role } = request.get_ref().clone();
+        let header = self.change(&request, AuthChange::RevokeRole { user, role }).await?;
+        Ok(Response::new(wire::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<wire::AuthRoleAddRequest>,
+    ) -> Answer<wire::AuthRoleAddResponse> {
+        let wire::AuthRoleAddRequest { name: role } = request.get_ref().clone();
+        let header = self.change(&request, AuthChange::AddRole { role }).await?;
+        Ok(Response::new(wire::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<wire::AuthRoleDeleteRequest>,
+    ) -> Answer<wire::AuthRoleDeleteResponse> {
+        let wire::AuthRoleDeleteRequest { role } = request.get_ref().clone();
+        let header = self.change(&request, AuthChange::DeleteRole { role }).await?;
+        Ok(Response::new(wire::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<wire::AuthRoleGrantPermissionRequest>,
+    ) -> Answer<wire::AuthRoleGrantPermissionResponse> {
+        let wire::AuthRoleGrantPermissionRequest { name: role, perm } = request.get_ref().clone();
+        let permission =
+            read_permission(perm.as_ref()).map_err(|error| status::of_error(Error::from(error)))?;
+        let header =
+            self.change(&request, AuthChange::GrantPermission { role, permission }).await?;
+        Ok(Response::new(wire::AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<wire::AuthRoleRevokePermissionRequest>,
+    ) -> Answer<wire::AuthRoleRevokePermissionResponse> {
+        let wire::AuthRoleRevokePermissionRequest { role, key, range_end } =
+            request.get_ref().clone();
+        let range = KeyRange { key, range_end };
+        let header = self.change(&request, AuthChange::RevokePermission { role, range }).await?;
+        Ok(Response::new(wire::AuthRoleRevokePermissionResponse { header }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<wire::AuthUserListRequest>,
+    ) -> Answer<wire::AuthUserListResponse> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let users = context.client.users().await.map_err(status::of_error)?;
+        Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<wire::AuthRoleListRequest>,
+    ) -> Answer<wire::AuthRoleListResponse> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let roles = context.client.roles().await.map_err(status::of_error)?;
+        Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<wire::AuthUserGetRequest>,
+    ) -> Answer<wire::AuthUserGetResponse> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let roles =
+            context.client.roles_of(&request.get_ref().name).await.map_err(status::of_error)?;
+        Ok(Response::new(wire::AuthUserGetResponse { header: self.header(), roles }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<wire::AuthRoleGetRequest>,
+    ) -> Answer<wire::AuthRoleGetResponse> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let perm = context
+            .client
+            .permissions_of(&request.get_ref().role)
+            .await
+            .map_err(status::of_error)?;
+        let perm = perm.iter().map(permission_message).collect();
+        Ok(Response::new(wire::AuthRoleGetResponse { header: self.header(), perm }))
+    }
+}

@@ -1,0 +1,100 @@
+//! The service `etcdserverpb.Cluster`.
+//!
+//! `peer_ur_ls` is the generated name of the field `peerURLs`. Memberships have no revision, so the
+//! headers of all responses have revision 0.
+
+use proto::etcdserverpb::{self as wire, cluster_server::Cluster};
+use raft_core::NodeId;
+use tonic::{Request, Response, Status};
+
+use super::{Context, OnLearner};
+use crate::convert;
+use crate::status;
+use kv_service::Consistency;
+use kv_service::Error;
+use raft_net::MemberStatus;
+
+/// Lists and changes the members of the cluster.
+pub struct ClusterService {
+    context: Context,
+}
+
+impl ClusterService {
+    pub fn new(context: Context) -> ClusterService {
+        ClusterService { context }
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    async fn member_list(
+        &self,
+        request: Request<wire::MemberListRequest>,
+    ) -> Result<Response<wire::MemberListResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        context.client.authorize(&[], "").await.map_err(status::of_error)?;
+        let consistency = match request.get_ref().linearizable {
+            true => Consistency::Linearizable,
+            false => Consistency::Serializable,
+        };
+        let (header, members) = self.answer(context.client.members(consistency).await)?;
+        Ok(Response::new(wire::MemberListResponse { header, members }))
+    }
+
+    async fn member_add(
+        &self,
+        request: Request<wire::MemberAddRequest>,
+    ) -> Result<Response<wire::MemberAddResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        let (member, members) =
+            context.client.member_add(peer_ur_ls, is_learner).await.map_err(status::of_error)?;
+        Ok(Response::new(wire::MemberAddResponse {
+            header: Some(context.header(0)),
+            member: Some(convert::member(member)),
+            members: members.into_iter().map(convert::member).collect(),
+        }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<wire::MemberRemoveRequest>,
+    ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let left = context.client.member_remove(NodeId(request.get_ref().id)).await;
+        let (header, members) = self.answer(left)?;
+        Ok(Response::new(wire::MemberRemoveResponse { header, members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<wire::MemberUpdateRequest>,
+    ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+        let updated = context.client.member_update(NodeId(id), peer_ur_ls).await;
+        let (header, members) = self.answer(updated)?;
+        Ok(Response::new(wire::MemberUpdateResponse { header, members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<wire::MemberPromoteRequest>,
+    ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let promoted = context.client.member_promote(NodeId(request.get_ref().id)).await;
+        let (header, members) = self.answer(promoted)?;
+        Ok(Response::new(wire::MemberPromoteResponse { header, members }))
+    }
+}
+
+impl ClusterService {
+    /// The header and the members of a response.
+    fn answer(&self, outcome: Result<Vec<MemberStatus>, Error>) -> Result<Answer, Status> {
+        let members = outcome.map_err(status::of_error)?;
+        let members = members.into_iter().map(convert::member).collect();
+        Ok((Some(self.context.header(0)), members))
+    }
+}
+
+type Answer = (Option<wire::ResponseHeader>, Vec<wire::Member>);

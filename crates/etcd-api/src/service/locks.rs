@@ -1,0 +1,179 @@
+//! The services `v3lockpb.Lock` and `v3electionpb.Election`.
+
+use bytes::Bytes;
+use proto::v3electionpb::{self as wire, election_server::Election};
+use proto::v3lockpb::{
+    LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock,
+};
+use tokio::sync::mpsc;
+use tonic::codegen::BoxStream;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::{Context, OnLearner};
+use crate::convert;
+use crate::status::of_lock_error;
+use kv_service::Client;
+use kv_service::server::{LockKey, keys_below};
+use kv_statemachine::DeleteRangeRequest;
+use kv_statemachine::GrantLeaseRequest;
+use kv_statemachine::KeyRange;
+
+/// The TTL of a lease that is granted because the client named none, in seconds. As in etcd, nobody
+/// renews it.
+const TTL_SECONDS: i64 = 60;
+
+/// Locks and elections for clients that cannot make them from transactions and watches.
+#[derive(Clone)]
+pub struct LockService {
+    context: Context,
+}
+
+impl LockService {
+    pub fn new(context: Context) -> LockService {
+        LockService { context }
+    }
+}
+
+/// The lease that a client has named, or a new one.
+async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
+    if lease != 0 {
+        return Ok(lease);
+    }
+    let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
+    let granted = client.grant_lease_with(request).await;
+    Ok(granted.map_err(|error| of_lock_error(&error))?.lease)
+}
+
+#[tonic::async_trait]
+impl Lock for LockService {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let end = context.end_of_stream(request.metadata());
+        let LockRequest { name, lease } = request.into_inner();
+        let lease = lease_or_new(&context.client, lease).await?;
+        let client = &context.client;
+        let (lock_key, revision) = tokio::select! {
+            acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
+                acquired.map_err(|error| of_lock_error(&error))?
+            }
+            status = end => return Err(status),
+        };
+        let header = Some(context.header(revision));
+        Ok(Response::new(LockResponse { header, key: lock_key.key }))
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let range = KeyRange::single(request.into_inner().key);
+        let request = DeleteRangeRequest { range, prev_kv: false };
+        let deleted = context.client.delete_range(request).await;
+        let deleted = deleted.map_err(|error| of_lock_error(&error))?;
+        let header = Some(context.header(deleted.revision));
+        Ok(Response::new(UnlockResponse { header }))
+    }
+}
+
+/// The key of the leadership that a client names, with the lease of that key.
+fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, i64), Status> {
+    let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
+    let wire::LeaderKey { key, rev, lease, .. } = leader;
+    Ok((LockKey { key, create_revision: rev, revision: 0 }, lease))
+}
+
+#[tonic::async_trait]
+impl Election for LockService {
+    type ObserveStream = BoxStream<wire::LeaderResponse>;
+
+    async fn campaign(
+        &self,
+        request: Request<wire::CampaignRequest>,
+    ) -> Result<Response<wire::CampaignResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let end = context.end_of_stream(request.metadata());
+        let wire::CampaignRequest { name, lease, value } = request.into_inner();
+        let lease = lease_or_new(&context.client, lease).await?;
+        let (lock_key, _) = tokio::select! {
+            acquired = context.client.acquire_lock(&name, lease, value) => {
+                acquired.map_err(|error| of_lock_error(&error))?
+            }
+            status = end => return Err(status),
+        };
+        let header = Some(context.header(lock_key.revision));
+        let LockKey { key, create_revision: rev, .. } = lock_key;
+        let leader = Some(wire::LeaderKey { name, key, rev, lease });
+        Ok(Response::new(wire::CampaignResponse { header, leader }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<wire::ProclaimRequest>,
+    ) -> Result<Response<wire::ProclaimResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let wire::ProclaimRequest { leader, value } = request.into_inner();
+        let (lock_key, lease) = lock_key_of(leader)?;
+        let lease = lease_or_new(&context.client, lease).await?;
+        let revision = context.client.set_value(&lock_key, lease, value).await;
+        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
+        Ok(Response::new(wire::ProclaimResponse { header }))
+    }
+
+    async fn leader(
+        &self,
+        request: Request<wire::LeaderRequest>,
+    ) -> Result<Response<wire::LeaderResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
+        let (revision, elected) = elected.map_err(|error| of_lock_error(&error))?;
+        let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
+        let header = Some(context.header(revision));
+        Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
+    }
+
+    async fn observe(
+        &self,
+        request: Request<wire::LeaderRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let end = context.end_of_stream(request.metadata());
+        let (sender, answers) = mpsc::channel(1);
+        let context = context.into_owned();
+        let mut observer = context.client.observe(request.into_inner().name);
+        let observe = async move {
+            let mut end = std::pin::pin!(end);
+            loop {
+                let answer = tokio::select! {
+                    () = sender.closed() => return,
+                    status = &mut end => Err(status),
+                    elected = observer.next_with_revision() => match elected {
+                        Ok((revision, elected)) => Ok(wire::LeaderResponse {
+                            header: Some(context.header(revision)),
+                            kv: Some(convert::key_value(elected)),
+                        }),
+                        Err(error) => Err(of_lock_error(&error)),
+                    },
+                };
+                let is_last = answer.is_err();
+                if sender.send(answer).await.is_err() || is_last {
+                    return;
+                }
+            }
+        };
+        tokio::spawn(observe);
+        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<wire::ResignRequest>,
+    ) -> Result<Response<wire::ResignResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
+        let revision = context.client.resign(&lock_key).await;
+        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
+        Ok(Response::new(wire::ResignResponse { header }))
+    }
+}

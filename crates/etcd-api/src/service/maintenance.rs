@@ -1,0 +1,254 @@
+//! The service `etcdserverpb.Maintenance`.
+
+use futures_util::stream;
+use kv_statemachine::auth::Need;
+use kv_statemachine::backup::STORAGE_VERSION;
+use kv_statemachine::codec::requests;
+use proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
+use raft_core::NodeId;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status};
+use wire::alarm_request::AlarmAction;
+
+use super::{Context, OnLearner};
+use crate::{convert, status};
+use kv_service::Client;
+use kv_service::Consistency;
+use kv_service::Error;
+use kv_service::NodeStatus;
+use kv_statemachine::Alarm;
+
+/// The error in the status of a member that needs a snapshot which does not fit on its disk.
+const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
+
+/// Status, alarms and maintenance, for operators.
+pub struct MaintenanceService {
+    context: Context,
+}
+
+impl MaintenanceService {
+    pub fn new(context: Context) -> MaintenanceService {
+        MaintenanceService { context }
+    }
+
+    /// Executes an alarm request, and returns the alarms that it is about.
+    async fn answer_alarm(
+        &self,
+        client: &Client,
+        request: &wire::AlarmRequest,
+    ) -> Result<Vec<Alarm>, Status> {
+        let action = AlarmAction::try_from(request.action);
+        let action = action.map_err(|_| Status::invalid_argument("unknown alarm action"))?;
+        let alarm = requests::alarm_of(request);
+        if action == AlarmAction::Get {
+            client.authorize(&[], "").await.map_err(status::of_error)?;
+            let mut alarms =
+                client.alarms(Consistency::Linearizable).await.map_err(status::of_error)?;
+            alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
+            return Ok(alarms);
+        }
+        // As in etcd, a request without an alarm does nothing.
+        let Some(alarm) = alarm else {
+            return client
+                .authorize(&[Need::Root], "")
+                .await
+                .map(|()| Vec::new())
+                .map_err(status::of_error);
+        };
+        let has_effect = match action {
+            AlarmAction::Deactivate => client.clear_alarm(alarm).await,
+            _ => client.raise_alarm(alarm).await.map(|()| true),
+        };
+        let has_effect = has_effect.map_err(|error| self.context.write_error(&error))?;
+        Ok(has_effect.then_some(alarm).into_iter().collect())
+    }
+
+    /// The answer to a method that is not implemented yet.
+    fn not_served<T, R>(&self, request: &Request<T>, method: &str) -> Result<Response<R>, Status> {
+        self.context.admit(request, OnLearner::Reject)?;
+        Err(status::not_served(&format!("etcdserverpb.Maintenance/{method}")))
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for MaintenanceService {
+    type SnapshotStream = BoxStream<wire::SnapshotResponse>;
+
+    async fn status(
+        &self,
+        request: Request<wire::StatusRequest>,
+    ) -> Result<Response<wire::StatusResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        context.client.authorize(&[], "").await.map_err(status::of_error)?;
+        let status = context.client.status();
+        let header = context.header(status.revision);
+        Ok(Response::new(status_response(&status, header)))
+    }
+
+    async fn alarm(
+        &self,
+        request: Request<wire::AlarmRequest>,
+    ) -> Result<Response<wire::AlarmResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let alarms = self.answer_alarm(&context.client, request.get_ref()).await?;
+        let header = Some(context.header(context.client.revision()));
+        let alarms = alarms.into_iter().map(convert::alarm).collect();
+        Ok(Response::new(wire::AlarmResponse { header, alarms }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<wire::HashKvRequest>,
+    ) -> Result<Response<wire::HashKvResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let hash =
+            context.client.hash_kv(request.get_ref().revision).await.map_err(status::of_error)?;
+        Ok(Response::new(wire::HashKvResponse {
+            header: Some(context.header(hash.revision)),
+            hash: hash.hash,
+            compact_revision: hash.compact_revision,
+            hash_revision: hash.hash_revision,
+        }))
+    }
+
+    async fn hash(
+        &self,
+        request: Request<wire::HashRequest>,
+    ) -> Result<Response<wire::HashResponse>, Status> {
+        self.not_served(&request, "Hash")
+    }
+
+    async fn defragment(
+        &self,
+        request: Request<wire::DefragmentRequest>,
+    ) -> Result<Response<wire::DefragmentResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        context.client.defragment().await.map_err(status::of_error)?;
+        // As in etcd, there is no header.
+        Ok(Response::new(wire::DefragmentResponse { header: None }))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<wire::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        let backup = self
+            .context
+            .admit(&request, OnLearner::Serve)?
+            .client
+            .backup()
+            .await
+            .map_err(status::of_error)?;
+        let chunks = stream::try_unfold(backup, async |mut backup| {
+            let Some(blob) = backup.next().await.map_err(status::of_error)? else {
+                return Ok(None);
+            };
+            // As in etcd, there is no header, and the SHA-256 at the end does not count.
+            let remaining_bytes = backup.remaining_bytes().saturating_sub(32);
+            let version = STORAGE_VERSION.to_owned();
+            let chunk = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
+            Ok(Some((chunk, backup)))
+        });
+        Ok(Response::new(Box::pin(chunks)))
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<wire::MoveLeaderRequest>,
+    ) -> Result<Response<wire::MoveLeaderResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        context
+            .client
+            .move_leader(NodeId(request.get_ref().target_id))
+            .await
+            .map_err(status::of_error)?;
+        // As in etcd, there is no header.
+        Ok(Response::new(wire::MoveLeaderResponse { header: None }))
+    }
+
+    async fn downgrade(
+        &self,
+        request: Request<wire::DowngradeRequest>,
+    ) -> Result<Response<wire::DowngradeResponse>, Status> {
+        self.not_served(&request, "Downgrade")
+    }
+}
+
+/// The quota as in etcd: -1 if there is none.
+fn quota(status: &NodeStatus) -> i64 {
+    status.quota_bytes.map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
+}
+
+fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::StatusResponse {
+    let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let no_leader = status.leader.is_none().then(|| Error::NoLeader.to_string());
+    let alarms = status.alarms.iter();
+    let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
+    let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
+    let errors = no_leader.into_iter().chain(alarms).chain(no_space).collect();
+    wire::StatusResponse {
+        header: Some(header),
+        version: crate::API_VERSION.to_owned(),
+        db_size: bytes(status.db_bytes),
+        leader: status.leader.map_or(0, |leader| leader.0),
+        raft_index: status.commit.0,
+        raft_term: status.header.term.0,
+        raft_applied_index: status.applied.0,
+        errors,
+        db_size_in_use: bytes(status.db_bytes_in_use),
+        is_learner: status.is_learner(),
+        storage_version: crate::API_VERSION.to_owned(),
+        db_size_quota: quota(status),
+        downgrade_info: Some(wire::DowngradeInfo::default()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Index, RoleName, Term};
+
+    use kv_service::Header;
+    use kv_service::LeaseCounts;
+    use kv_statemachine::AlarmKind;
+
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_leader_says_so() {
+        let mut status = NodeStatus {
+            header: Header { cluster: 1, member: NodeId(2), term: Term(3) },
+            role: RoleName::Follower,
+            leader: None,
+            commit: Index(4),
+            applied: Index(4),
+            revision: 5,
+            db_bytes: 6,
+            db_bytes_in_use: 2,
+            lacks_space_for_snapshot: false,
+            keys: 7,
+            quota_bytes: None,
+            free_bytes: None,
+            alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
+            waiting: 8,
+            leases: LeaseCounts::default(),
+            watches: kv_statemachine::watch::WatchCounts::default(),
+        };
+        let response = status_response(&status, Default::default());
+        assert_eq!(response.errors, ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]);
+        assert_eq!(response.db_size_quota, -1);
+        assert_eq!((response.leader, response.is_learner), (0, false));
+        status.leader = Some(NodeId(9));
+        status.role = RoleName::Learner;
+        status.alarms.clear();
+        status.lacks_space_for_snapshot = true;
+        assert_eq!(status_response(&status, Default::default()).errors, [NO_SPACE_FOR_SNAPSHOT]);
+        status.lacks_space_for_snapshot = false;
+        status.quota_bytes = Some(5);
+        let response = status_response(&status, Default::default());
+        assert!(response.errors.is_empty());
+        assert_eq!(response.db_size_quota, 5);
+        assert_eq!((response.leader, response.is_learner), (9, true));
+        assert_eq!((response.raft_index, response.raft_term), (4, 3));
+        assert_eq!((response.db_size, response.db_size_in_use), (6, 2));
+    }
+}

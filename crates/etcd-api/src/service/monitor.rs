@@ -1,0 +1,264 @@
+//! The service `balsa.monitor.v1.Monitor`: what all members do at the moment, for `kvctl top`.
+//!
+//! ```text
+//!   client ─ Members ─▶ this member ══ Status, on the connections for Raft ══▶ the others
+//!          ─ Prefixes ─▶ this member: reads its own state, once for all clients
+//! ```
+//!
+//! Nothing is computed while no client asks, except for the counts that the metrics have anyway.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kv_statemachine::auth::Need;
+use kv_statemachine::{KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use prost::Message;
+use proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
+use raft_core::{NodeId, RoleName};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::{Context, OnLearner};
+use crate::BALSA_VERSION;
+use crate::metrics::{Durations, Metrics};
+use crate::status;
+use kv_service::Client;
+use kv_service::Consistency;
+use kv_service::Error;
+use kv_service::NodeStatus;
+use kv_statemachine::Alarm;
+use raft_net::MemberStatus;
+
+/// How long another member may take to answer.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The newest writes are counted once in this time at most.
+const WRITES_AGE: Duration = Duration::from_millis(500);
+
+/// The space is counted again after this time at the earliest, and after [`SPACE_PAUSE`] times as
+/// long as it took.
+const SPACE_AGE: Duration = Duration::from_secs(10);
+const SPACE_PAUSE: u32 = 20;
+
+/// How long a request waits while the space is counted again.
+const SPACE_WAIT: Duration = Duration::from_millis(500);
+
+/// How many prefixes a list has at most.
+const MAX_PREFIXES: usize = 100;
+/// A prefix with less than one part of this many is left out.
+const PARTS: u64 = 1000;
+
+/// Shows what a cluster does.
+pub struct MonitorService {
+    context: Context,
+    writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
+    /// The last result. It remains while the space is counted again.
+    space: watch::Sender<Option<Arc<Space>>>,
+    /// Locked while the space is counted.
+    counting: Arc<Mutex<()>>,
+}
+
+/// The space by prefix.
+struct Space {
+    summary: PrefixSummary,
+    counted: Instant,
+    took: Duration,
+}
+
+impl MonitorService {
+    pub fn new(context: Context) -> MonitorService {
+        let metrics = Arc::clone(&context.metrics);
+        let encode = move |client: &Client| {
+            Bytes::from(member_status(&client.status(), &metrics).encode_to_vec())
+        };
+        context.client.report_status(encode);
+        MonitorService {
+            context,
+            writes: Mutex::default(),
+            space: watch::Sender::new(None),
+            counting: Arc::default(),
+        }
+    }
+
+    /// Describes a member. `alarms` are those of all members.
+    async fn member(&self, member: MemberStatus, alarms: &[Alarm]) -> wire::Member {
+        let (status, failure) = match self.ask(member.id).await {
+            Ok(status) => (Some(status), String::new()),
+            Err(failure) => (None, failure),
+        };
+        let own = alarms.iter().filter(|alarm| alarm.member == member.id);
+        wire::Member {
+            id: member.id.0,
+            name: member.name,
+            client_urls: member.client_urls,
+            alarms: own.map(|alarm| alarm.kind.to_string()).collect(),
+            status,
+            failure,
+        }
+    }
+
+    /// Asks a member for its status.
+    async fn ask(&self, member: NodeId) -> Result<wire::MemberStatus, String> {
+        let client = &self.context.client;
+        if member == client.header().member {
+            return Ok(member_status(&client.status(), &self.context.metrics));
+        }
+        let status = client.ask_status(member, STATUS_TIMEOUT).await;
+        let status = status.map_err(|error| error.to_string())?;
+        wire::MemberStatus::decode(status).map_err(|error| format!("invalid answer: {error}"))
+    }
+
+    /// The newest writes. Requests that come at the same time wait for one result.
+    async fn recent_writes(&self) -> Result<Arc<RecentWrites>, Error> {
+        let mut last = self.writes.lock().await;
+        if let Some((counted, writes)) = &*last
+            && counted.elapsed() < WRITES_AGE
+        {
+            return Ok(Arc::clone(writes));
+        }
+        let read =
+            |view: &KvView| view.recent_writes().map_err(|error| Error::Storage(error.to_string()));
+        let (writes, _) = self.context.client.read_latest(None, read).await?;
+        let writes = Arc::new(writes);
+        *last = Some((Instant::now(), Arc::clone(&writes)));
+        Ok(writes)
+    }
+
+    /// The space of the keys, as it was counted last. Begins to count it again if that is long ago.
+    async fn space(&self) -> Option<Arc<Space>> {
+        let mut result = self.space.subscribe();
+        let is_recent = result
+            .borrow()
+            .as_ref()
+            .is_some_and(|space| space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_PAUSE));
+        if !is_recent && let Ok(counting) = Arc::clone(&self.counting).try_lock_owned() {
+            let (client, space) = (self.context.client.clone(), self.space.clone());
+            tokio::spawn(async move {
+                match count_space(&client).await {
+                    Ok(counted) => drop(space.send_replace(Some(Arc::new(counted)))),
+                    Err(error) => tracing::warn!(%error, "the space of the keys is not counted"),
+                }
+                drop(counting);
+            });
+        }
+        if !is_recent {
+            // An error means that it takes longer. A later request gets the result.
+            let _ = timeout(SPACE_WAIT, result.changed()).await;
+        }
+        result.borrow().clone()
+    }
+}
+
+/// Reads all keys in pieces. It pauses after each piece for as long as that took, and holds no view
+/// meanwhile.
+async fn count_space(client: &Client) -> Result<Space, Error> {
+    let began = Instant::now();
+    let (mut counter, mut next) = (PrefixCounter::default(), Some(Bytes::new()));
+    while let Some(start) = next {
+        let piece_began = Instant::now();
+        let read = move |view: &KvView| {
+            let next = view.count_space(&start, &mut counter);
+            Ok((next.map_err(|error| Error::Storage(error.to_string()))?, counter))
+        };
+        ((next, counter), _) = client.read_latest(None, read).await?;
+        if next.is_some() {
+            sleep(piece_began.elapsed()).await;
+        }
+    }
+    Ok(Space { summary: counter.finish(), counted: Instant::now(), took: began.elapsed() })
+}
+
+#[tonic::async_trait]
+impl Monitor for MonitorService {
+    async fn members(
+        &self,
+        request: Request<wire::MembersRequest>,
+    ) -> Result<Response<wire::MembersResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let client = &context.client;
+        client.authorize(&[], "").await.map_err(status::of_error)?;
+        let members = client.members(Consistency::Serializable).await.map_err(status::of_error)?;
+        let alarms = client.alarms(Consistency::Serializable).await.map_err(status::of_error)?;
+        let members = members.into_iter().map(|member| self.member(member, &alarms));
+        let header = client.header();
+        Ok(Response::new(wire::MembersResponse {
+            members: join_all(members).await,
+            cluster: header.cluster,
+            responder: header.member.0,
+        }))
+    }
+
+    async fn prefixes(
+        &self,
+        request: Request<wire::PrefixesRequest>,
+    ) -> Result<Response<wire::PrefixesResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Serve)?;
+        context.client.authorize(&[Need::Root], "").await.map_err(status::of_error)?;
+        let depth = request.get_ref().depth.max(1) as usize;
+        let (space, writes) = tokio::join!(self.space(), self.recent_writes());
+        let writes = writes.map_err(status::of_error)?;
+        let space = space.map(|space| wire::Space {
+            bytes: space.summary.total().amount,
+            keys: space.summary.total().keys,
+            age_ms: millis(space.counted.elapsed()),
+            prefixes: prefixes(&space.summary, depth),
+        });
+        let writes = wire::Writes {
+            changes: writes.summary.total().amount,
+            first_revision: writes.first_revision,
+            last_revision: writes.last_revision,
+            prefixes: prefixes(&writes.summary, depth),
+        };
+        Ok(Response::new(wire::PrefixesResponse { space, writes: Some(writes) }))
+    }
+}
+
+fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
+    let least = summary.total().amount.div_ceil(PARTS);
+    let list = summary.list(depth).into_iter().take_while(|usage| usage.amount >= least);
+    let list = list.take(MAX_PREFIXES);
+    list.map(|usage| wire::Prefix { prefix: usage.prefix, keys: usage.keys, amount: usage.amount })
+        .collect()
+}
+
+fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
+    let (received_bytes, sent_bytes) = metrics.client_bytes().read();
+    let role = match status.role {
+        RoleName::Follower => Role::Follower,
+        RoleName::PreCandidate | RoleName::Candidate => Role::Candidate,
+        RoleName::Leader => Role::Leader,
+        RoleName::Learner => Role::Learner,
+    };
+    wire::MemberStatus {
+        version: BALSA_VERSION.to_owned(),
+        uptime_us: u64::try_from(metrics.age().as_micros()).unwrap_or(u64::MAX),
+        role: role.into(),
+        term: status.header.term.0,
+        leader: status.leader.map_or(0, |leader| leader.0),
+        commit_index: status.commit.0,
+        applied_index: status.applied.0,
+        revision: status.revision,
+        keys: status.keys,
+        state_bytes: status.db_bytes,
+        state_bytes_in_use: status.db_bytes_in_use,
+        quota_bytes: status.quota_bytes.unwrap_or(0),
+        free_disk_bytes: status.free_bytes,
+        received_bytes,
+        sent_bytes,
+        reads: Some(durations(&metrics.methods().reads)),
+        writes: Some(durations(&metrics.methods().writes)),
+        log_syncs: Some(durations(metrics.log_syncs())),
+    }
+}
+
+fn durations(durations: &Durations) -> wire::Durations {
+    let bucket = |(up_to_us, count)| wire::durations::Bucket { up_to_us, count };
+    wire::Durations { buckets: durations.read().into_iter().map(bucket).collect() }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

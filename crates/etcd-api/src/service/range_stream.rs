@@ -1,0 +1,226 @@
+//! Answers a range in several messages (chunks), if it would be too large for one message or for
+//! memory.
+//!
+//! All chunks are of the same revision. The first chunk is small, so that it arrives soon. Later
+//! ones grow up to the size limit of a request. The last one has the header, the count and whether
+//! there are more keys, since these are known only then.
+//!
+//! Of the sort orders, only `ASCEND` by key and `NONE` are accepted. With `NONE`, a request may
+//! still name another field than the key as its sort target. The keys are then sorted by that
+//! field, ascending, and come in one chunk, because the first one is known only when all are read.
+//! (etcd sorts each chunk by itself, so it leaves out keys.)
+
+use std::sync::Arc;
+
+use kv_statemachine::codec::requests;
+use kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
+use proto::etcdserverpb as wire;
+use tokio::sync::mpsc;
+use tonic::Status;
+use tonic::codegen::BoxStream;
+use tonic::codegen::tokio_stream::StreamExt as _;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
+
+use super::Context;
+use crate::admission::{UnreadBytes, UnreadResponse};
+use crate::{convert, status};
+use kv_service::Consistency;
+
+/// The number of keys in the first chunk.
+const FIRST_KEYS: i64 = 10;
+/// How many chunks may wait for a slow client. Then reading pauses.
+const QUEUE_LENGTH: usize = 2;
+
+/// The chunks of one answer.
+pub type Chunks = BoxStream<wire::RangeStreamResponse>;
+
+/// A chunk in the queue. It counts as unread until it is taken out.
+type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadResponse>);
+
+/// Answers a range in chunks.
+pub fn answer(
+    context: Context,
+    request: wire::RangeRequest,
+    unread: Arc<UnreadBytes>,
+) -> Result<Chunks, Status> {
+    let is_serializable = request.serializable;
+    let consistency =
+        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+    let request = requests::range(request).map_err(status::of_kv_error)?;
+    check_range(&request).map_err(status::of_kv_error)?;
+    check(&request)?;
+    let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
+    tokio::spawn(async move {
+        // This also ends when the client is gone.
+        tokio::select! {
+            () = send_chunks(&context, request, consistency, &unread, &sender) => {}
+            () = sender.closed() => {}
+        }
+    });
+    Ok(Box::pin(ReceiverStream::new(receiver).map(|(chunk, _counted): QueuedChunk| chunk)))
+}
+
+/// Rejects other sort orders than ascending by key, and filters by revision. The order `NONE` is
+/// accepted with any sort target.
+fn check(request: &RangeRequest) -> Result<(), Status> {
+    let is_order_supported = match request.sort_order {
+        SortOrder::None => true,
+        SortOrder::Ascend => request.sort_target == SortTarget::Key,
+        SortOrder::Descend => false,
+    };
+    if !is_order_supported {
+        return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+    }
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    if filters.iter().any(|revision| *revision != 0) {
+        return Err(Status::unimplemented("RangeStream does not support revision filters"));
+    }
+    Ok(())
+}
+
+async fn send_chunks(
+    context: &Context,
+    request: RangeRequest,
+    consistency: Consistency,
+    unread: &Arc<UnreadBytes>,
+    sender: &mpsc::Sender<QueuedChunk>,
+) {
+    let mut chunks = RangeChunks::new(context, request);
+    loop {
+        // Only the first read needs to be linearizable; the others use its revision.
+        let consistency = if chunks.has_begun() { Consistency::Serializable } else { consistency };
+        let (chunk, is_last) = match chunks.next(consistency, unread).await {
+            Ok((chunk, counted, is_last)) => ((Ok(chunk), Some(counted)), is_last),
+            Err(status) => ((Err(status), None), true),
+        };
+        if sender.send(chunk).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+/// The progress of an answer in chunks.
+struct RangeChunks<'a> {
+    context: &'a Context,
+    request: RangeRequest,
+    /// How many keys may still be sent.
+    left: i64,
+    /// How many keys were sent.
+    sent: i64,
+    /// The revision of the store at the first chunk; 0 before it.
+    began_at: i64,
+    /// The number of keys in the whole range.
+    count: i64,
+}
+
+impl RangeChunks<'_> {
+    fn new(context: &Context, mut request: RangeRequest) -> RangeChunks<'_> {
+        let left = if request.limit > 0 { request.limit } else { i64::MAX };
+        // Keys that are sorted by another field come in one chunk.
+        if request.sort_target == SortTarget::Key {
+            request.limit = FIRST_KEYS.min(left);
+        }
+        RangeChunks { context, request, left, sent: 0, began_at: 0, count: 0 }
+    }
+
+    fn has_begun(&self) -> bool {
+        self.began_at != 0
+    }
+
+    /// The next chunk, counted as unread, and whether it is the last one.
+    async fn next(
+        &mut self,
+        consistency: Consistency,
+        unread: &Arc<UnreadBytes>,
+    ) -> Result<(wire::RangeStreamResponse, UnreadResponse, bool), Status> {
+        let client = &self.context.client;
+        let prepared = client
+            .prepare_range(self.request.clone(), consistency)
+            .await
+            .map_err(status::of_error)?;
+        let permit = self.context.read_permit(unread).await?;
+        let (answer, _permit) =
+            client.read_range(prepared, Some(permit)).await.map_err(status::of_error)?;
+        if !self.has_begun() {
+            self.context.metrics.count_range();
+            self.began_at = answer.revision;
+            self.count = answer.count;
+            if self.request.revision <= 0 {
+                self.request.revision = answer.revision;
+            }
+        }
+        let keys = answer.kvs.len() as i64;
+        self.sent += keys;
+        self.left -= keys;
+        let is_last = self.request.count_only || !answer.more || self.left <= 0;
+        if !is_last {
+            self.advance(&answer);
+        }
+        let chunk = wire::RangeResponse {
+            header: is_last.then(|| self.context.header(self.began_at)),
+            more: is_last && answer.more,
+            count: if is_last { self.count } else { 0 },
+            kvs: convert::key_values(answer.kvs),
+        };
+        let chunk = wire::RangeStreamResponse { range_response: Some(chunk) };
+        let counted = self.context.count_unread(&chunk, unread);
+        Ok((chunk, counted, is_last))
+    }
+
+    /// Continues after the last key, with a limit that brings the size of the chunk closer to the
+    /// intended one.
+    fn advance(&mut self, answer: &RangeResponse) {
+        let Some(last) = answer.kvs.last() else { return };
+        let mut next = last.key.to_vec();
+        next.push(0);
+        self.request.range.key = next.into();
+        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        self.request.limit =
+            next_limit(self.request.limit, bytes, self.context.chunk_bytes).min(self.left);
+    }
+}
+
+/// Doubles or halves the number of keys if the last chunk was much smaller or larger than intended.
+fn next_limit(limit: i64, bytes: usize, intended: usize) -> i64 {
+    if bytes < intended / 2 {
+        limit.saturating_mul(2)
+    } else if bytes / 2 > intended {
+        (limit / 2).max(1)
+    } else {
+        limit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_grow_and_shrink_towards_the_intended_size() {
+        assert_eq!(next_limit(10, 100, 1000), 20);
+        assert_eq!(next_limit(10, 700, 1000), 10);
+        assert_eq!(next_limit(10, 2500, 1000), 5);
+        assert_eq!(next_limit(1, 2500, 1000), 1, "never none");
+    }
+
+    #[test]
+    fn other_orders_than_ascending_by_key_and_filters_are_rejected() {
+        let descending = RangeRequest { sort_order: SortOrder::Descend, ..RangeRequest::default() };
+        let by_value = RangeRequest {
+            sort_order: SortOrder::Ascend,
+            sort_target: SortTarget::Value,
+            ..RangeRequest::default()
+        };
+        let filtered = RangeRequest { max_mod_revision: 1, ..RangeRequest::default() };
+        for request in [descending, by_value, filtered] {
+            let rejected = check(&request).expect_err("it is not supported");
+            assert_eq!(rejected.code(), tonic::Code::Unimplemented);
+        }
+        assert!(check(&RangeRequest::default()).is_ok());
+    }
+}

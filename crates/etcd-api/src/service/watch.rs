@@ -1,0 +1,280 @@
+//! The service `etcdserverpb.Watch`.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use kv_statemachine::codec::requests;
+use kv_statemachine::watch::WatchUpdate;
+use prost::Message;
+use proto::etcdserverpb::{self as wire, watch_server::Watch};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tonic::codegen::BoxStream;
+use tonic::codegen::tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+use wire::watch_request::RequestUnion;
+
+use super::{Context, OnLearner, StreamEnd};
+use crate::{convert, status};
+use kv_service::Error;
+use kv_service::server::{NodeWatchStream, StreamItem};
+use kv_statemachine::auth::AuthError;
+
+/// The id in answers that are not about a single watcher.
+const NO_WATCHER: i64 = -1;
+
+/// Returns the changes of keys.
+pub struct WatchService {
+    context: Context,
+}
+
+impl WatchService {
+    pub fn new(context: Context) -> WatchService {
+        WatchService { context }
+    }
+}
+
+#[tonic::async_trait]
+impl Watch for WatchService {
+    type WatchStream = BoxStream<wire::WatchResponse>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<wire::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let interval = with_jitter(context.watch_progress_interval);
+        let mut progress = interval_at(Instant::now() + interval, interval);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Response::new(Box::pin(Answers {
+            end: context.end_of_stream(request.metadata()),
+            watches: context.client.watch_stream(),
+            fragmented: BTreeSet::new(),
+            progress,
+            answers: VecDeque::new(),
+            requests: Some(request.into_inner()),
+            context: context.into_owned(),
+        })))
+    }
+}
+
+/// Makes an interval longer, by up to a tenth. So clients that connected at the same time are not
+/// all notified at the same time.
+fn with_jitter(interval: Duration) -> Duration {
+    // Without random numbers there is no jitter.
+    let part = getrandom::u32().unwrap_or(0);
+    interval + interval.mul_f64(f64::from(part) / f64::from(u32::MAX) / 10.0)
+}
+
+/// The answers on one stream. It reads the client's requests while the client reads the answers.
+struct Answers {
+    context: Context,
+    /// `None` when the client sends no more. The watchers continue.
+    requests: Option<Streaming<wire::WatchRequest>>,
+    watches: NodeWatchStream,
+    /// The watchers whose answers may come in fragments.
+    fragmented: BTreeSet<i64>,
+    /// When the watchers are notified of the progress.
+    progress: Interval,
+    /// Answers that are not sent yet.
+    answers: VecDeque<wire::WatchResponse>,
+    end: StreamEnd,
+}
+
+impl Stream for Answers {
+    type Item = Result<wire::WatchResponse, Status>;
+
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+    ) -> Poll<Option<Self::Item>> {
+        let this = &mut *self;
+        loop {
+            if let Some(answer) = this.answers.pop_front() {
+                return Poll::Ready(Some(Ok(answer)));
+            }
+            if let Poll::Ready(status) = this.end.as_mut().poll(context) {
+                return Poll::Ready(Some(Err(status)));
+            }
+            let request = this.requests.as_mut().map(|it| Pin::new(it).poll_next(context));
+            match request {
+                Some(Poll::Ready(Some(request))) => {
+                    this.handle(request?);
+                    continue;
+                }
+                Some(Poll::Ready(None)) => this.requests = None,
+                Some(Poll::Pending) | None => {}
+            }
+            if let Poll::Ready(update) = this.watches.poll(context) {
+                match update {
+                    Ok(StreamItem::Update(update)) => this.answer(update),
+                    Ok(StreamItem::Denied { watcher }) => this.deny(watcher),
+                    // After this code, clients log in and continue their watches on a new stream.
+                    Err(error) if error.auth().is_some() => {
+                        return Poll::Ready(Some(Err(Status::unavailable(error.to_string()))));
+                    }
+                    Err(error) => return Poll::Ready(Some(Err(status::of_error(error)))),
+                }
+            } else if this.progress.poll_tick(context).is_ready() {
+                this.watches.watchers.notify_progress();
+            } else {
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+impl Answers {
+    fn handle(&mut self, request: wire::WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => self.create(request),
+            Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.watches.watchers.request_progress(),
+            None => {}
+        }
+    }
+
+    fn cancel(&mut self, id: i64) {
+        // As in etcd, there is no answer if there is no such watcher.
+        if self.watches.watchers.remove(id) {
+            self.fragmented.remove(&id);
+            self.answers.push_back(wire::WatchResponse { canceled: true, ..self.at_latest(id) });
+        }
+    }
+
+    fn deny(&mut self, id: i64) {
+        self.fragmented.remove(&id);
+        let cancel_reason = cancel_reason(&AuthError::PermissionDenied.into());
+        self.answers.push_back(wire::WatchResponse {
+            canceled: true,
+            cancel_reason,
+            ..self.at_latest(id)
+        });
+    }
+
+    fn create(&mut self, request: wire::WatchCreateRequest) {
+        let (id, is_fragmented) = (request.watch_id, request.fragment);
+        let starts_now = request.start_revision == 0;
+        let latest = self.context.client.revision();
+        let answer = match self.watches.add(id, requests::watch(request)) {
+            Ok(id) => {
+                // A client that connects again continues after this revision.
+                let start = self.watches.watchers.start_revision(id).filter(|_| starts_now);
+                let revision = start.map_or(latest, |start| start - 1);
+                if is_fragmented {
+                    self.fragmented.insert(id);
+                }
+                wire::WatchResponse { created: true, ..self.at(id, revision) }
+            }
+            Err(error) => wire::WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: cancel_reason(&error),
+                ..self.at_latest(NO_WATCHER)
+            },
+        };
+        self.answers.push_back(answer);
+    }
+
+    /// An answer at the latest revision.
+    fn at_latest(&self, watch_id: i64) -> wire::WatchResponse {
+        self.at(watch_id, self.context.client.revision())
+    }
+
+    fn at(&self, watch_id: i64, revision: i64) -> wire::WatchResponse {
+        let header = Some(self.context.header(revision));
+        wire::WatchResponse { header, watch_id, ..Default::default() }
+    }
+
+    fn answer(&mut self, update: WatchUpdate) {
+        match update {
+            WatchUpdate::Events { watcher, revision, events } => {
+                let events = events.into_iter().map(convert::event).collect();
+                let answer = wire::WatchResponse { events, ..self.at(watcher, revision) };
+                match self.fragmented.contains(&watcher) {
+                    true => self.answers.extend(fragments(answer, self.context.message_bytes)),
+                    false => self.answers.push_back(answer),
+                }
+            }
+            WatchUpdate::Progress { watcher, revision } => {
+                self.answers.push_back(self.at(watcher.unwrap_or(NO_WATCHER), revision));
+            }
+            WatchUpdate::Compacted { watcher, compact_revision } => {
+                self.fragmented.remove(&watcher);
+                // As in etcd, the header has no revision.
+                let answer = self.at(watcher, 0);
+                self.answers.push_back(wire::WatchResponse {
+                    canceled: true,
+                    compact_revision,
+                    ..answer
+                });
+            }
+        }
+    }
+}
+
+/// As in etcd, the reasons about users look like a gRPC status in Go. Clients compare them.
+fn cancel_reason(error: &Error) -> String {
+    match error.auth() {
+        Some(_) => format!("rpc error: code = {:?} desc = {error}", status::of_error(error).code()),
+        None => error.to_string(),
+    }
+}
+
+/// Divides an answer into fragments smaller than `max_bytes`, as far as its events allow that.
+fn fragments(mut answer: wire::WatchResponse, max_bytes: usize) -> Vec<wire::WatchResponse> {
+    if answer.encoded_len() < max_bytes {
+        return vec![answer];
+    }
+    let events = std::mem::take(&mut answer.events);
+    answer.fragment = true;
+    let empty_bytes = answer.encoded_len();
+    let (mut fragments, mut bytes) = (vec![answer.clone()], empty_bytes);
+    for event in events {
+        let event_bytes = event.encoded_len();
+        // Each event has a tag of one byte and its length.
+        let added = 1 + prost::length_delimiter_len(event_bytes) + event_bytes;
+        if bytes > empty_bytes && bytes + added >= max_bytes {
+            fragments.push(answer.clone());
+            bytes = empty_bytes;
+        }
+        fragments.last_mut().expect("there is a first one").events.push(event);
+        bytes += added;
+    }
+    fragments.last_mut().expect("there is a first one").fragment = false;
+    fragments
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::mvccpb;
+
+    use super::*;
+
+    fn answer(value_bytes: &[usize]) -> wire::WatchResponse {
+        let event = |bytes: &usize| {
+            let kv = mvccpb::KeyValue { value: vec![0; *bytes].into(), ..Default::default() };
+            mvccpb::Event { kv: Some(kv), ..Default::default() }
+        };
+        let events = value_bytes.iter().map(event).collect();
+        wire::WatchResponse { watch_id: 7, events, ..Default::default() }
+    }
+
+    #[test]
+    fn a_large_answer_is_divided_between_events() {
+        let parts = fragments(answer(&[100, 100, 500, 10, 10]), 300);
+        let counts: Vec<usize> = parts.iter().map(|part| part.events.len()).collect();
+        assert_eq!(counts, [2, 1, 2], "a large event has a fragment of its own");
+        let marks: Vec<bool> = parts.iter().map(|part| part.fragment).collect();
+        assert_eq!(marks, [true, true, false], "the last one has no mark");
+        assert!(parts.iter().all(|part| part.watch_id == 7));
+        assert!(parts[0].encoded_len() < 300);
+    }
+
+    #[test]
+    fn a_small_answer_is_not_divided() {
+        assert_eq!(fragments(answer(&[100, 100]), 300), [answer(&[100, 100])]);
+        assert_eq!(fragments(answer(&[500]), 300), [answer(&[500])], "it has a single event");
+    }
+}

@@ -1,0 +1,264 @@
+//! Converts errors to gRPC status codes. The pairs of code and message are those of etcd: clients
+//! match on the message, and retry depending on the code.
+
+use std::borrow::Borrow;
+
+use kv_statemachine::KvError;
+use tonic::{Code, Status};
+
+use kv_service::Error;
+use kv_statemachine::auth::AuthError;
+use raft_net::ChangeRejection;
+
+/// The status for an error of the store.
+pub fn of_error(error: impl Borrow<Error>) -> Status {
+    let error = error.borrow();
+    Status::new(code(error), error.to_string())
+}
+
+/// The status for an error of the services `Lock` and `Election`. The code is nearly always
+/// `Unknown`, as in etcd: its server executes these requests with a client of its own, which loses
+/// the codes.
+pub fn of_lock_error(error: &Error) -> Status {
+    match error {
+        Error::Stopped => of_error(error),
+        _ => Status::unknown(error.to_string()),
+    }
+}
+
+/// The status for an invalid request.
+pub fn of_kv_error(error: KvError) -> Status {
+    Status::new(kv_code(error), error.to_string())
+}
+
+/// The status for a request that learners do not serve.
+pub fn learner() -> Status {
+    Status::failed_precondition("etcdserver: rpc not supported for learner")
+}
+
+/// The status for a request that requires a leader, while there is none.
+pub fn no_leader() -> Status {
+    Status::unavailable(Error::NoLeader.to_string())
+}
+
+/// The status for requests and streams that the node cannot serve any more, since it stops.
+pub fn stopped() -> Status {
+    of_error(&Error::Stopped)
+}
+
+/// The status for a request above the limits.
+pub fn too_many_requests() -> Status {
+    of_error(&Error::TooManyRequests)
+}
+
+/// The status for a request whose timeout has passed.
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
+/// The status for a request that does not arrive completely in time.
+pub fn sent_too_slowly() -> Status {
+    Status::deadline_exceeded("the request was not sent whole in time; send it again")
+}
+
+/// The status for a call that sends more than is allowed without a user.
+pub fn too_large_without_user() -> Status {
+    Status::unauthenticated("the request is too large for a client without a valid token")
+}
+
+/// The status for a method of etcd that is not implemented yet.
+pub fn not_served(method: &str) -> Status {
+    Status::unimplemented(format!("{method} is not served by this version of balsa"))
+}
+
+fn code(error: &Error) -> Code {
+    match error {
+        Error::Request(error) => kv_code(*error),
+        Error::TooLarge => Code::InvalidArgument,
+        // gRPC uses this code for answers above the size limit of a client.
+        Error::ResponseTooLarge { .. } => Code::ResourceExhausted,
+        // etcd has no code for them.
+        Error::TooManyRequests | Error::TransferTimedOut | Error::LockLost | Error::NotElected => {
+            Code::Unknown
+        }
+        Error::Members(rejection) => change_code(*rejection),
+        Error::NotLeader
+        | Error::BadTransferee
+        | Error::NoSpaceToReclaim
+        | Error::NeedsUpgrade { .. } => Code::FailedPrecondition,
+        Error::NoLeader
+        | Error::LeaderChanged
+        | Error::TimedOut
+        | Error::ChangeUnknown
+        | Error::Stopped => Code::Unavailable,
+        Error::Storage(_) => Code::Internal,
+    }
+}
+
+fn change_code(rejection: ChangeRejection) -> Code {
+    match rejection {
+        ChangeRejection::BadUrls => Code::InvalidArgument,
+        ChangeRejection::MemberNotFound => Code::NotFound,
+        ChangeRejection::PeerUrlExists
+        | ChangeRejection::MemberExists
+        | ChangeRejection::NotLearner
+        | ChangeRejection::LearnerNotReady
+        | ChangeRejection::TooManyLearners => Code::FailedPrecondition,
+        ChangeRejection::Unhealthy => Code::Unavailable,
+        // etcd has no code for them.
+        ChangeRejection::NotEnoughStarted | ChangeRejection::LastVoter => Code::Unknown,
+    }
+}
+
+fn kv_code(error: KvError) -> Code {
+    match error {
+        KvError::EmptyKey
+        | KvError::KeyNotFound
+        | KvError::ValueProvided
+        | KvError::LeaseProvided
+        | KvError::TooLarge
+        | KvError::DeletionTooLarge
+        | KvError::TooManyOps
+        | KvError::DuplicateKey
+        | KvError::LeaseTooLarge
+        | KvError::InvalidSortOption
+        | KvError::EmptyWatchRange
+        | KvError::DuplicateWatchId
+        | KvError::BadCommand => Code::InvalidArgument,
+        KvError::Compacted | KvError::FutureRevision | KvError::LeaseTtlTooLarge => {
+            Code::OutOfRange
+        }
+        KvError::LeaseNotFound | KvError::MemberNotFound => Code::NotFound,
+        KvError::LeaseExists => Code::FailedPrecondition,
+        KvError::NoSpace | KvError::TooManyWatchers => Code::ResourceExhausted,
+        KvError::Corrupt => Code::DataLoss,
+        KvError::Auth(error) => auth_code(error),
+    }
+}
+
+fn auth_code(error: AuthError) -> Code {
+    match error {
+        AuthError::PermissionDenied => Code::PermissionDenied,
+        AuthError::InvalidToken => Code::Unauthenticated,
+        AuthError::EmptyUser
+        | AuthError::EmptyRole
+        | AuthError::OldRevision
+        | AuthError::LoginFailed
+        | AuthError::InvalidChange
+        | AuthError::PermissionNotGiven => Code::InvalidArgument,
+        AuthError::NotEnabled
+        | AuthError::NoRootUser
+        | AuthError::NoRootRole
+        | AuthError::UserExists
+        | AuthError::UserNotFound
+        | AuthError::RoleExists
+        | AuthError::RoleNotFound
+        | AuthError::RoleNotGranted
+        | AuthError::PermissionNotGranted => Code::FailedPrecondition,
+        // etcd has no code for them.
+        AuthError::NoPassword | AuthError::PasswordTooLong => Code::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_and_messages_are_those_of_etcd() {
+        let expected = [
+            (Error::Request(KvError::EmptyKey), Code::InvalidArgument, "key is not provided"),
+            (
+                Error::Request(KvError::TooManyOps),
+                Code::InvalidArgument,
+                "too many operations in txn request",
+            ),
+            (
+                Error::Request(KvError::Compacted),
+                Code::OutOfRange,
+                "mvcc: required revision has been compacted",
+            ),
+            (Error::Request(KvError::LeaseNotFound), Code::NotFound, "requested lease not found"),
+            (
+                Error::Request(KvError::LeaseExists),
+                Code::FailedPrecondition,
+                "lease already exists",
+            ),
+            (Error::Request(KvError::LeaseTtlTooLarge), Code::OutOfRange, "too large lease TTL"),
+            (
+                Error::Request(KvError::NoSpace),
+                Code::ResourceExhausted,
+                "mvcc: database space exceeded",
+            ),
+            (Error::Request(KvError::Corrupt), Code::DataLoss, "corrupt cluster"),
+            (Error::TooLarge, Code::InvalidArgument, "request is too large"),
+            (Error::TooManyRequests, Code::Unknown, "too many requests"),
+            (Error::NoLeader, Code::Unavailable, "no leader"),
+            (Error::TimedOut, Code::Unavailable, "request timed out"),
+            (Error::Stopped, Code::Unavailable, "server stopped"),
+            (Error::ChangeUnknown, Code::Unavailable, "request timed out"),
+            (Error::NotLeader, Code::FailedPrecondition, "not leader"),
+            (Error::BadTransferee, Code::FailedPrecondition, "bad leader transferee"),
+            (
+                Error::TransferTimedOut,
+                Code::Unknown,
+                "request timed out, leader transfer took too long",
+            ),
+            (
+                Error::Members(ChangeRejection::BadUrls),
+                Code::InvalidArgument,
+                "given member URLs are invalid",
+            ),
+            (
+                Error::Members(ChangeRejection::PeerUrlExists),
+                Code::FailedPrecondition,
+                "Peer URLs already exists",
+            ),
+            (
+                Error::Members(ChangeRejection::MemberExists),
+                Code::FailedPrecondition,
+                "member ID already exist",
+            ),
+            (Error::Members(ChangeRejection::MemberNotFound), Code::NotFound, "member not found"),
+            (
+                Error::Members(ChangeRejection::NotLearner),
+                Code::FailedPrecondition,
+                "can only promote a learner member",
+            ),
+            (
+                Error::Members(ChangeRejection::LearnerNotReady),
+                Code::FailedPrecondition,
+                "can only promote a learner member which is in sync with leader",
+            ),
+            (
+                Error::Members(ChangeRejection::TooManyLearners),
+                Code::FailedPrecondition,
+                "too many learner members in cluster",
+            ),
+            (
+                Error::Members(ChangeRejection::NotEnoughStarted),
+                Code::Unknown,
+                "re-configuration failed due to not enough started members",
+            ),
+            (
+                Error::Members(ChangeRejection::LastVoter),
+                Code::Unknown,
+                "the only member with a vote cannot be removed",
+            ),
+            (Error::Members(ChangeRejection::Unhealthy), Code::Unavailable, "unhealthy cluster"),
+        ];
+        for (error, code, message) in expected {
+            let status = of_error(&error);
+            assert_eq!(
+                (status.code(), status.message()),
+                (code, &*format!("etcdserver: {message}"))
+            );
+        }
+    }
+
+    #[test]
+    fn disk_errors_are_passed_on() {
+        let status = of_error(Error::Storage("the disk is gone".to_owned()));
+        assert_eq!((status.code(), status.message()), (Code::Internal, "the disk is gone"));
+    }
+}

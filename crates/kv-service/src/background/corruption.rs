@@ -1,0 +1,278 @@
+//! Compares the data of the members, to find damaged data.
+//!
+//! A fault of a disk, of memory or of a program may change the data of one member without any
+//! error. Then clients read different values from different members. So the members compare hashes
+//! of their data at one revision, as in etcd:
+//!
+//! ```text
+//!   the leader, on a timer                           every other member
+//!     is at revision 70, entry 93 ── Hash(70, 93) ─▶   applies entry 93
+//!     hashes its data                                  hashes its data up to revision 70
+//!     alarm CORRUPT for those     ◀─── its hash ────
+//!     that differ from the majority
+//! ```
+//!
+//! A member can do the same before it starts, and does not start if it differs.
+//!
+//! The hash also depends on the last compaction. If that is not the same on two members, their
+//! hashes are not compared. So a member is left out if it compacts right then, is far behind or
+//! cannot be reached. The next comparison includes it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
+use raft_core::{Membership, NodeId};
+use raft_net::grpc::{DialError, Options};
+use raft_replica::membership::peers;
+use raft_replica::{Opened, RETRY_BACKOFF, StartError};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use crate::calls::{DataHash, HashRequest, ask_hash};
+use crate::client::Client;
+use crate::error::Error;
+
+/// How long the other members may take to hash their data.
+const HASH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The same before a start, which must not wait long for a member that hangs.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member that is asked for a hash waits to reach the applied index in the request.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When the data of the members are compared. Each comparison reads all data on all members, so the
+/// default is never.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CorruptionChecks {
+    /// Whether this member compares itself with the others before it starts.
+    pub at_start: bool,
+    /// How often this member compares all members while it leads.
+    pub interval: Option<Duration>,
+    /// How often this member checks, while it leads, whether the history was compacted. If so, it
+    /// compares all members.
+    pub compaction_check_interval: Option<Duration>,
+}
+
+impl CorruptionChecks {
+    /// Runs the checks of a node that has started.
+    pub(crate) fn run(self, client: &Client) {
+        let checks = [(self.interval, false), (self.compaction_check_interval, true)];
+        for (interval, is_for_compactions) in checks {
+            if let Some(interval) = interval {
+                let check = check_regularly(client.clone(), interval, is_for_compactions);
+                client.inner.runtime.spawn(check);
+            }
+        }
+    }
+}
+
+async fn check_regularly(client: Client, interval: Duration, is_for_compactions: bool) {
+    // The last compaction after which the members were compared.
+    let mut checked = -1;
+    while !client.inner.replica.has_ended() {
+        tokio::time::sleep(interval).await;
+        let compacted = client.inner.reader.view().compact_revision();
+        let is_due = !is_for_compactions || compacted > checked;
+        if !is_due || client.inner.leading_term().is_none() {
+            continue;
+        }
+        match compare(&client).await {
+            Ok(()) => checked = compacted,
+            Err(error) => tracing::warn!(%error, "the data of the members are not compared"),
+        }
+    }
+}
+
+/// Compares all members, and raises the alarm of those whose data are damaged.
+async fn compare(client: &Client) -> Result<(), Error> {
+    let inner = &client.inner;
+    let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
+    let (member, cluster, revision) = (inner.handle.member, inner.handle.cluster, view.revision());
+    let (runtime, options) = (&inner.runtime, &inner.handle.peer_options);
+    let others = ask_others(runtime, options, &membership, member, cluster, &view, HASH_TIMEOUT);
+    let own = client.hash_view(view, revision).await?;
+    let hashes = hashes(member, own, others).await;
+    for member in damaged(&hashes) {
+        let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
+        let found = found.collect::<Vec<_>>().join(",");
+        let id = format!("{member:x}");
+        tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
+        let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
+        if inner.reader.alarms().source(alarm).is_none() {
+            client.raise_alarm(alarm).await?;
+        }
+    }
+    let (members, compared) = (hashes.len(), hashes.values().flatten().count());
+    tracing::info!(revision, members, compared, "finished peer corruption check");
+    Ok(())
+}
+
+/// The data of a starting member differs from that of the others. The message begins as in etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{member:x} found data inconsistency with peers at revision {revision}: replace this member \
+     (see docs/operations/disk-failures.md#inconsistent-members)"
+)]
+pub struct Inconsistent {
+    /// This member.
+    pub member: NodeId,
+    /// The revision at which the members were compared.
+    pub revision: i64,
+}
+
+/// Compares the data of a member with that of the others, before it starts. Returns `Some` if its
+/// data is corrupt, or if it is unknown whose is.
+///
+/// # Errors
+///
+/// If the state cannot be read.
+pub async fn find_inconsistency(
+    opened: &Opened,
+    view: KvView,
+) -> Result<Option<Inconsistent>, StartError> {
+    let (runtime, options, owner) = (&opened.runtime, &opened.settings.peer_options, &opened.owner);
+    let (membership, revision) = (view.membership()?, view.revision());
+    // A new member has no data yet.
+    if revision <= 1 || membership.members.len() < 2 {
+        return Ok(None);
+    }
+    tracing::info!(revision, "starting initial corruption check");
+    let (member, cluster, handle) = (owner.node, owner.cluster, runtime.handle());
+    let others = ask_others(&handle, options, &membership, member, cluster, &view, START_TIMEOUT);
+    let hash = move || match view.hash_kv(revision, &|| false) {
+        Err(ReadError::Storage(error)) => Err(error),
+        hash => Ok(hash.expect("the revision is that of the view")),
+    };
+    let hashes = hashes(member, runtime.blocking(hash).await?, others).await;
+    let damaged = damaged(&hashes);
+    if damaged.contains(&member) || damaged.contains(&UNKNOWN) {
+        return Ok(Some(Inconsistent { member, revision }));
+    }
+    let (members, compared) = (hashes.len(), hashes.values().flatten().count());
+    if compared > 1 {
+        tracing::info!(members, compared, "initial corruption checking passed; no corruption");
+    } else {
+        tracing::warn!(members, "initial corruption check skipped: no member could be compared");
+    }
+    Ok(None)
+}
+
+/// Hashes the data of this member for another one.
+///
+/// # Errors
+///
+/// If this member is far behind the other one, or has compacted the revision.
+pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Error> {
+    let began = Instant::now();
+    let view = loop {
+        let view = client.inner.reader.view();
+        if view.applied().index >= request.applied {
+            break view;
+        }
+        if began.elapsed() > APPLY_TIMEOUT {
+            return Err(Error::TimedOut);
+        }
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    };
+    // If this member has applied the entry but is at a lower revision, it has lost writes. It then
+    // hashes what it has, and the hash differs.
+    let revision = request.revision.min(view.revision());
+    let HashKv { hash, compact_revision, .. } = client.hash_view(view, revision).await?;
+    Ok(DataHash { hash, compact_revision })
+}
+
+/// The hashes of all members. `None` if a member has no hash that is comparable with the others.
+type Hashes = BTreeMap<NodeId, Option<u32>>;
+
+/// The answers of other members that were asked for a hash.
+type Answers = JoinSet<(NodeId, Result<DataHash, DialError>)>;
+
+/// Asks all members except `member` to hash their data up to the revision of a view.
+fn ask_others(
+    runtime: &Handle,
+    options: &Options,
+    membership: &Membership,
+    member: NodeId,
+    cluster: u64,
+    view: &KvView,
+    limit: Duration,
+) -> Answers {
+    let request = HashRequest { revision: view.revision(), applied: view.applied().index };
+    let mut answers = JoinSet::new();
+    for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
+        let options = options.clone();
+        let ask =
+            async move { (peer.id, ask_hash(&options, &peer, cluster, request, limit).await) };
+        answers.spawn_on(ask, runtime);
+    }
+    answers
+}
+
+/// The hashes of all members, from the own one and the answers of the others.
+async fn hashes(member: NodeId, own: HashKv, mut others: Answers) -> Hashes {
+    let mut hashes = Hashes::from([(member, Some(own.hash))]);
+    // An error means that the node is stopping.
+    while let Some(Ok((member, answer))) = others.join_next().await {
+        let hash = match answer {
+            Ok(found) if found.compact_revision == own.compact_revision => Ok(found.hash),
+            Ok(_) => Err("its last compaction is another one".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(why) = &hash {
+            tracing::info!(member = format!("{member:x}"), why, "a member is not compared");
+        }
+        hashes.insert(member, hash.ok());
+    }
+    hashes
+}
+
+/// Stands for the damaged member if it is unknown which one that is, as in etcd.
+const UNKNOWN: NodeId = NodeId(0);
+
+/// The members whose data are damaged: those that differ from the majority of all members. If
+/// hashes differ and no majority has the same one, this is [`UNKNOWN`].
+fn damaged(hashes: &Hashes) -> Vec<NodeId> {
+    let mut members: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
+    for (member, hash) in hashes {
+        if let Some(hash) = hash {
+            members.entry(*hash).or_default().push(*member);
+        }
+    }
+    if members.len() < 2 {
+        return Vec::new();
+    }
+    let is_majority = |members: &Vec<NodeId>| members.len() > hashes.len() / 2;
+    if !members.values().any(is_majority) {
+        return vec![UNKNOWN];
+    }
+    members.into_values().filter(|members| !is_majority(members)).flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_that_differ_from_the_majority_are_damaged() {
+        let (a, b, c) = (Some(7), Some(8), Some(9));
+        for (hashes, expected) in [
+            (&[a][..], &[][..]),
+            (&[a, a, a], &[]),
+            (&[a, None, None], &[]),
+            (&[a, a, None], &[]),
+            (&[a, b, a], &[2]),
+            (&[b, a, a], &[1]),
+            (&[a, b, a, c, a], &[2, 4]),
+            (&[a, b, a, None, a], &[2]),
+            // It is unknown which member is damaged.
+            (&[a, b], &[0]),
+            (&[a, b, None], &[0]),
+            (&[a, b, c], &[0]),
+            (&[a, a, None, b], &[0]),
+        ] {
+            let members = (1..).map(NodeId).zip(hashes.iter().copied()).collect();
+            let found: Vec<u64> = damaged(&members).iter().map(|member| member.0).collect();
+            assert_eq!(found, expected, "{hashes:?}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The jobs that a node runs by itself: publishing its name, automatic compaction, corruption checks
+//! and the disk space monitor. Each one acts through a [`Client`].
+
+pub mod corruption;
+mod reclaim;
+pub mod space;
+
+use std::time::{Duration, Instant};
+
+use kv_statemachine::background::{AutoCompaction, Compactor};
+use kv_statemachine::{CompactRequest, KvError, MemberAttributes, Operation};
+use raft_core::{RoleName, Time};
+
+use crate::client::Client;
+use crate::error::Error;
+
+/// The backoff between attempts to publish this member's name and URLs.
+const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+
+/// Writes this member's name and client URLs to the store, with retries until it succeeds.
+pub async fn publish(client: Client, attributes: MemberAttributes) {
+    let member = client.header().member;
+    loop {
+        let attributes = attributes.clone();
+        let operation = Operation::SetMemberAttributes { member, attributes };
+        match client.write(operation).await {
+            Ok(_) => break,
+            Err(Error::Stopped) => return,
+            Err(error) => {
+                tracing::debug!(%error, "name and client URLs are not published yet");
+                tokio::time::sleep(PUBLISH_RETRY).await;
+            }
+        }
+    }
+    // All entries from before the start are applied now.
+    client.start_tokens();
+    tracing::info!(name = attributes.name, "name and client URLs are published");
+}
+
+/// Runs the [`Compactor`] on a timer until the node has ended. It compacts while this node
+/// leads.
+pub async fn compact_automatically(client: Client, setting: AutoCompaction) {
+    let began = Instant::now();
+    let mut compactor = Compactor::new(setting);
+    while !client.inner.replica.has_ended() {
+        let now = Time(0).after(began.elapsed());
+        let is_leader = client.inner.replica.leadership().borrow().role == RoleName::Leader;
+        let request = compactor.run(now, &client.inner.reader.view(), is_leader);
+        if let Some(CompactRequest { revision }) = request {
+            match client.compact(revision, false).await {
+                // A client may have compacted more in the meantime.
+                Ok(_) | Err(Error::Request(KvError::Compacted)) => {
+                    tracing::info!(revision, "history compacted automatically");
+                }
+                Err(error) => {
+                    tracing::warn!(revision, %error, "history not compacted, tried again soon");
+                }
+            }
+        }
+        tokio::time::sleep(compactor.pause()).await;
+    }
+}

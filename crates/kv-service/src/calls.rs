@@ -1,0 +1,306 @@
+//! The calls between the members of the store, and their encoding.
+//!
+//! | Method | From, to | Purpose |
+//! |---|---|---|
+//! | `Leases` | any member, the leader | only the leader tracks deadlines, so others forward renewals in batches |
+//! | `Hash` | any member, all others | detects corruption |
+//! | `Status` | any member, all others | lets a monitor see the whole cluster through one member |
+//!
+//! They travel over the peer port as [application calls](ApplicationCall), which the transport does
+//! not interpret. `peer_service.rs` serves them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use proto::balsa::kv::v1 as wire;
+use raft_core::{Index, NodeId};
+use raft_net::grpc::{
+    ApplicationCall, ApplicationError, DialError, GrpcTransport, Options, dial_and_call,
+};
+use raft_net::{HandshakeError, Peer};
+
+const LEASES: &str = "Leases";
+const HASH: &str = "Hash";
+const STATUS: &str = "Status";
+/// The names of all methods.
+pub const METHODS: &[&str] = &[LEASES, HASH, STATUS];
+
+/// A request from another member.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Request {
+    Leases(Vec<LeaseRequest>),
+    Hash(HashRequest),
+    Status,
+}
+
+/// The response to a [`Request`].
+pub enum Response {
+    /// In the order of the requests.
+    Leases(Vec<LeaseReply>),
+    Hash {
+        sender: NodeId,
+        hash: DataHash,
+    },
+    Status(Bytes),
+}
+
+/// A request to renew a lease, or to get its remaining TTL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRequest {
+    /// The lease.
+    pub lease: i64,
+    /// Whether to renew it. Otherwise only the time that it has left is returned.
+    pub renews: bool,
+}
+
+/// The answer to a [`LeaseRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseReply {
+    /// The lease exists, and was renewed if that was requested.
+    Remaining {
+        /// The granted TTL, in seconds.
+        ttl_seconds: i64,
+        /// How long it has left.
+        remaining: Duration,
+    },
+    /// There is no such lease.
+    NotFound,
+    /// The lease has a long TTL, so it is renewed by a log entry. This has not happened yet: the
+    /// member that asked must propose the entry.
+    RenewByLog {
+        /// The granted TTL, in seconds.
+        ttl_seconds: i64,
+        /// The index of the entry that granted it.
+        granted_at: Index,
+    },
+    /// Nothing was done: the node does not lead, was too slow, or the lease is about to expire. Ask
+    /// again.
+    Retry,
+}
+
+/// The maximum number of requests in one message.
+pub const MAX_LEASE_REQUESTS: usize = 1000;
+
+/// A request of a member that compares its data with those of another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashRequest {
+    /// The changes up to this revision are hashed.
+    pub revision: i64,
+    /// They are hashed after the entry with this index is applied. Then the revision exists.
+    pub applied: Index,
+}
+
+/// A hash of a member's data up to a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DataHash {
+    /// The hash.
+    pub hash: u32,
+    /// The revision of the last compaction. Hashes are comparable only if it is equal.
+    pub compact_revision: i64,
+}
+
+/// Sends a batch of lease requests to the leader. The replies are in the order of the requests. They
+/// are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
+pub async fn ask_leases(
+    transport: &GrpcTransport,
+    leader: NodeId,
+    requests: &[LeaseRequest],
+    timeout: Duration,
+) -> Vec<LeaseReply> {
+    let request =
+        encode(&wire::LeasesRequest { leases: requests.iter().map(lease_to_wire).collect() });
+    let response =
+        transport.call(leader, ApplicationCall { method: LEASES, request, timeout }).await;
+    let response: wire::LeasesReply = response.and_then(decode).unwrap_or_default();
+    let mut replies: Vec<_> = response.leases.iter().map(lease_reply_from_wire).collect();
+    replies.resize(requests.len(), LeaseReply::Retry);
+    replies
+}
+
+/// Asks a member to hash its data, on a new connection.
+///
+/// # Errors
+///
+/// If the member cannot be reached, another one responds, or the call times out.
+pub async fn ask_hash(
+    options: &Options,
+    peer: &Peer,
+    cluster: u64,
+    request: HashRequest,
+    timeout: Duration,
+) -> Result<DataHash, DialError> {
+    let request =
+        encode(&wire::HashRequest { revision: request.revision, applied: request.applied.0 });
+    let call = ApplicationCall { method: HASH, request, timeout };
+    hash_from(peer.id, dial_and_call(options, &peer.addresses, cluster, call).await?)
+}
+
+/// Asks a member for its encoded status.
+///
+/// # Errors
+///
+/// If there is no connection, or the call times out.
+pub async fn ask_status(
+    transport: &GrpcTransport,
+    member: NodeId,
+    timeout: Duration,
+) -> Result<Bytes, DialError> {
+    let call = ApplicationCall { method: STATUS, request: Bytes::new(), timeout };
+    let wire::StatusReply { status } = decode(transport.call(member, call).await?)?;
+    Ok(status)
+}
+
+impl Request {
+    /// Decodes a request to one of the [`METHODS`].
+    pub fn decode(method: &str, request: Bytes) -> Result<Request, ApplicationError> {
+        let invalid = |error: prost::DecodeError| ApplicationError::Invalid(error.to_string());
+        match method {
+            LEASES => {
+                let wire::LeasesRequest { leases } = Message::decode(request).map_err(invalid)?;
+                if leases.len() > MAX_LEASE_REQUESTS {
+                    let why = "too many leases in one request";
+                    return Err(ApplicationError::Invalid(why.to_owned()));
+                }
+                Ok(Request::Leases(leases.iter().map(lease_from_wire).collect()))
+            }
+            HASH => {
+                let wire::HashRequest { revision, applied } =
+                    Message::decode(request).map_err(invalid)?;
+                Ok(Request::Hash(HashRequest { revision, applied: Index(applied) }))
+            }
+            STATUS => Ok(Request::Status),
+            _ => Err(ApplicationError::Invalid(format!("unknown method {method}"))),
+        }
+    }
+}
+
+impl Response {
+    pub fn encode(self) -> Bytes {
+        match self {
+            Response::Leases(replies) => encode(&wire::LeasesReply {
+                leases: replies.iter().map(lease_reply_to_wire).collect(),
+            }),
+            Response::Hash { sender, hash: DataHash { hash, compact_revision } } => {
+                encode(&wire::HashReply { sender: sender.0, hash, compact_revision })
+            }
+            Response::Status(status) => encode(&wire::StatusReply { status }),
+        }
+    }
+}
+
+/// Decodes a hash, which must come from the expected member.
+fn hash_from(expected: NodeId, response: Bytes) -> Result<DataHash, DialError> {
+    let wire::HashReply { sender, hash, compact_revision } = decode(response)?;
+    if sender != expected.0 {
+        let error = HandshakeError::Receiver { expected: expected.0, found: sender };
+        return Err(DialError::Rejected { by_peer: false, error });
+    }
+    Ok(DataHash { hash, compact_revision })
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+fn decode<T: Message + Default>(response: Bytes) -> Result<T, DialError> {
+    T::decode(response)
+        .map_err(|error| DialError::Unreachable(format!("invalid response: {error}")))
+}
+
+fn lease_to_wire(request: &LeaseRequest) -> wire::leases_request::Lease {
+    wire::leases_request::Lease { id: request.lease, renew: request.renews }
+}
+
+fn lease_from_wire(request: &wire::leases_request::Lease) -> LeaseRequest {
+    LeaseRequest { lease: request.id, renews: request.renew }
+}
+
+fn lease_reply_to_wire(reply: &LeaseReply) -> wire::leases_reply::Lease {
+    // Without a TTL, this reply means that there is no such lease.
+    let handled = wire::leases_reply::Lease { handled: true, ..Default::default() };
+    match *reply {
+        LeaseReply::Remaining { ttl_seconds, remaining } => {
+            let remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+            wire::leases_reply::Lease { ttl: ttl_seconds, remaining_ms, ..handled }
+        }
+        LeaseReply::NotFound => handled,
+        LeaseReply::RenewByLog { ttl_seconds, granted_at } => {
+            wire::leases_reply::Lease { ttl: ttl_seconds, granted: granted_at.0, ..handled }
+        }
+        LeaseReply::Retry => wire::leases_reply::Lease::default(),
+    }
+}
+
+fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseReply {
+    let wire::leases_reply::Lease { handled, ttl, remaining_ms, granted } = *reply;
+    match (handled, ttl, granted) {
+        (false, ..) => LeaseReply::Retry,
+        (true, ..=0, _) => LeaseReply::NotFound,
+        (true, ttl_seconds, 0) => {
+            LeaseReply::Remaining { ttl_seconds, remaining: Duration::from_millis(remaining_ms) }
+        }
+        (true, ttl_seconds, granted) => {
+            LeaseReply::RenewByLog { ttl_seconds, granted_at: Index(granted) }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_requests_and_replies_survive_encoding() {
+        for renews in [false, true] {
+            let request = LeaseRequest { lease: -7, renews };
+            assert_eq!(lease_from_wire(&lease_to_wire(&request)), request);
+        }
+        let remaining = Duration::from_millis(1500);
+        for reply in [
+            LeaseReply::Remaining { ttl_seconds: 5, remaining },
+            LeaseReply::Remaining { ttl_seconds: 5, remaining: Duration::ZERO },
+            LeaseReply::NotFound,
+            LeaseReply::RenewByLog { ttl_seconds: 90, granted_at: Index(3) },
+            LeaseReply::Retry,
+        ] {
+            assert_eq!(lease_reply_from_wire(&lease_reply_to_wire(&reply)), reply);
+        }
+    }
+
+    #[test]
+    fn a_batch_of_leases_is_limited() {
+        let decode = |count| {
+            let leases = vec![wire::leases_request::Lease::default(); count];
+            Request::decode(LEASES, encode(&wire::LeasesRequest { leases }))
+        };
+        assert!(decode(MAX_LEASE_REQUESTS).is_ok());
+        assert!(matches!(decode(MAX_LEASE_REQUESTS + 1), Err(ApplicationError::Invalid(_))));
+    }
+
+    #[test]
+    fn a_hash_from_another_member_is_rejected() {
+        let hash = DataHash { hash: 7, compact_revision: -1 };
+        let response = Response::Hash { sender: NodeId(1), hash }.encode();
+        assert_eq!(hash_from(NodeId(1), response.clone()), Ok(hash));
+        let error = hash_from(NodeId(3), response).expect_err("the sender differs");
+        assert!(error.to_string().contains("confused with each other"), "{error}");
+    }
+
+    /// Members of format version 4 send these bytes: the transport's header, then the request.
+    #[test]
+    fn requests_of_earlier_releases_are_decoded() {
+        let decode = |method, fields: &[u8]| {
+            let header = [0x08, 4, 0x11, 1, 2, 3, 4, 5, 6, 7, 8];
+            Request::decode(method, [&header, fields].concat().into())
+        };
+        let renewal = LeaseRequest { lease: 7, renews: true };
+        assert_eq!(
+            decode("Leases", &[0x1a, 4, 0x08, 7, 0x10, 1]),
+            Ok(Request::Leases(vec![renewal]))
+        );
+        let hash = HashRequest { revision: 70, applied: Index(93) };
+        assert_eq!(decode("Hash", &[0x18, 70, 0x20, 93]), Ok(Request::Hash(hash)));
+        assert_eq!(decode("Status", &[]), Ok(Request::Status));
+    }
+}

@@ -1,0 +1,346 @@
+//! Users on a node: as whom a [`Client`] acts, the checks of its requests, and the calls that
+//! manage users and roles.
+//!
+//! ```text
+//!   write ─▶ authorize ─▶ the log ─▶ checked again by the state machine, which decides
+//!   read  ─▶ a view ─▶ authorize_on that view ─▶ read from that view
+//! ```
+//!
+//! The rules are those of [`kv_statemachine::auth`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_statemachine::auth::{
+    Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Need, Permission, ROOT,
+};
+use kv_statemachine::{KeyRange, KvReader, KvView, Operation};
+use tokio::sync::{Notify, Semaphore};
+
+use super::passwords::Passwords;
+use super::tokens::SimpleTokens;
+use super::{Client, Consistency};
+use crate::error::Error;
+
+/// How many requests may wait for this node to catch up before they are rejected. Anybody can send
+/// such requests, so they must be few among the 10,000 that may be open.
+const MAX_CATCHING_UP: usize = 1000;
+
+/// The settings of passwords and tokens. The defaults are those of etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuthSettings {
+    /// The cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login.
+    pub bcrypt_cost: u32,
+    /// This member forgets a simple token that was not used here for this time.
+    pub token_ttl: Duration,
+}
+
+impl Default for AuthSettings {
+    fn default() -> AuthSettings {
+        AuthSettings { bcrypt_cost: 10, token_ttl: Duration::from_secs(300) }
+    }
+}
+
+/// What a node knows about users, apart from the replicated state.
+pub(crate) struct NodeAuth {
+    pub passwords: Passwords,
+    pub tokens: Arc<SimpleTokens>,
+    /// Notified after each change of users or roles.
+    pub changed: Arc<Notify>,
+    /// See [`MAX_CATCHING_UP`].
+    catching_up: Semaphore,
+}
+
+impl NodeAuth {
+    pub fn new(settings: AuthSettings, reader: &KvReader) -> NodeAuth {
+        let auth = NodeAuth {
+            passwords: Passwords::new(settings.bcrypt_cost),
+            tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
+            changed: Arc::default(),
+            catching_up: Semaphore::new(MAX_CATCHING_UP),
+        };
+        let (tokens, changed) = (Arc::clone(&auth.tokens), Arc::clone(&auth.changed));
+        reader.observe_auth(move |event| match event {
+            AuthEvent::Changed => changed.notify_waiters(),
+            AuthEvent::Login { index, caller, token_hash } => tokens.add(index, caller, token_hash),
+        });
+        auth
+    }
+}
+
+/// As whom a client acts. The default is anonymous.
+#[derive(Default)]
+pub struct Identity {
+    /// The user, or the node itself.
+    pub caller: Caller,
+    /// The error for all requests about keys, if the token is not good enough for them.
+    pub token_error: Option<AuthError>,
+    /// Records the checks, if there is an audit log.
+    pub auditor: Option<Arc<dyn Auditor>>,
+}
+
+impl Identity {
+    /// A caller whose requests are not audited.
+    pub fn of(caller: Caller) -> Identity {
+        Identity { caller, ..Identity::default() }
+    }
+}
+
+/// Records what a client was allowed and rejected.
+pub trait Auditor: Send + Sync {
+    /// Records one check. `detail` describes a request that is not about keys, or is empty.
+    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>);
+
+    /// Records that the call is allowed, unless a check follows.
+    fn allow(&self);
+}
+
+/// Users and roles.
+///
+/// The client from a node may do everything. Permissions apply to
+/// the clients of etcd's API, and to those from [`Client::login`] and [`Client::as_user`].
+///
+/// ```no_run
+/// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+/// client.add_user("root", Some("a long secret")).await?;
+/// client.grant_role("root", "root").await?;
+/// client.add_role("jobs").await?;
+/// client.grant_permission("jobs", kv_statemachine::auth::Access::ReadWrite, kv_statemachine::KeyRange::prefix("jobs/")).await?;
+/// client.add_user("worker", Some("another one")).await?;
+/// client.grant_role("worker", "jobs").await?;
+/// client.enable_auth().await?;
+///
+/// let worker = client.login("worker", "another one").await?;
+/// worker.put("jobs/7", "done").await?;
+/// assert!(worker.get("secrets/1").await.is_err());
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// Rejections are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
+impl Client {
+    /// A client with the permissions of a user, until that user gets another password.
+    pub async fn login(&self, user: &str, password: &str) -> Result<Client, Error> {
+        Ok(self.with_identity(Identity::of(self.check_password(user, password, None).await?)))
+    }
+
+    /// A client with the permissions of a user, without a check of the password. This needs the
+    /// role `root`.
+    pub async fn as_user(&self, user: &str) -> Result<Client, Error> {
+        self.check(&[Need::Root]).await?;
+        let caller = Caller::User { name: user.to_owned(), auth_revision: None };
+        Ok(self.with_identity(Identity::of(caller)))
+    }
+
+    /// Adds a user. Without a password, it can be used only with a client certificate.
+    pub async fn add_user(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
+        let password_hash = match password {
+            Some(password) => Some(self.hash_password(password).await?),
+            None => None,
+        };
+        self.change_auth(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
+    }
+
+    /// Sets the password of a user, which ends all its logins.
+    pub async fn change_password(&self, user: &str, password: &str) -> Result<(), Error> {
+        let password_hash = self.hash_password(password).await?;
+        self.change_auth(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
+    }
+
+    /// Adds a role without permissions.
+    pub async fn add_role(&self, role: &str) -> Result<(), Error> {
+        self.change_auth(AuthChange::AddRole { role: role.to_owned() }).await
+    }
+
+    /// Gives a role to a user.
+    pub async fn grant_role(&self, user: &str, role: &str) -> Result<(), Error> {
+        self.change_auth(AuthChange::GrantRole { user: user.into(), role: role.into() }).await
+    }
+
+    /// Gives a role access to some keys.
+    pub async fn grant_permission(
+        &self,
+        role: &str,
+        access: Access,
+        range: KeyRange,
+    ) -> Result<(), Error> {
+        let permission = Permission { access, range };
+        self.change_auth(AuthChange::GrantPermission { role: role.to_owned(), permission }).await
+    }
+
+    /// Enables authentication. The user `root` must have the role `root`.
+    pub async fn enable_auth(&self) -> Result<(), Error> {
+        self.change_auth(AuthChange::SetEnabled(true)).await
+    }
+
+    /// Makes any change of users and roles, also those that delete and revoke.
+    pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
+        self.write(Operation::Auth(change)).await.map(drop)
+    }
+
+    /// Whether authentication is enabled, as far as this node knows. See [`Client::ready`].
+    pub fn auth_status(&self) -> AuthStatus {
+        self.inner.reader.auth_status()
+    }
+
+    /// The names of all users, in order.
+    pub async fn users(&self) -> Result<Vec<String>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        self.authorize_on(&view, &[Need::Root])?;
+        Ok(view.auth().users().map(|(name, _)| name.clone()).collect())
+    }
+
+    /// The names of all roles, in order.
+    pub async fn roles(&self) -> Result<Vec<String>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        self.authorize_on(&view, &[Need::Root])?;
+        Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
+    }
+
+    /// The roles of a user, in order. Users may ask about themselves.
+    pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        let is_own = self.identity.caller.name() == Some(user);
+        self.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+        Ok(view.auth().user(user)?.roles.iter().cloned().collect())
+    }
+
+    /// The permissions of a role. Users may ask about their own roles.
+    pub async fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        let user = view.auth().user_of(&self.identity.caller).ok().flatten();
+        let is_own = user.is_some_and(|user| user.roles.contains(role));
+        self.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+        let granted = view.auth().role(role)?.permissions();
+        let all = Permission { access: Access::ReadWrite, range: KeyRange::from_key("") };
+        Ok(if role == ROOT { vec![all] } else { granted.to_vec() })
+    }
+}
+
+/// Checks of requests. Those named `authorize…` are recorded in the audit log.
+impl Client {
+    /// A client of the same node that acts as somebody else.
+    pub fn with_identity(&self, identity: Identity) -> Client {
+        Client { inner: Arc::clone(&self.inner), identity: Arc::new(identity) }
+    }
+
+    /// Accepts simple tokens from now on. All entries from before the start must be applied.
+    pub(crate) fn start_tokens(&self) {
+        self.inner.auth.tokens.start();
+    }
+
+    /// Checks a read on the view from which it is answered.
+    pub(crate) fn authorize_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
+        self.recorded(needs, "", self.check_on(view, needs))
+    }
+
+    /// Checks a request that is not answered from a view.
+    pub async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
+        self.recorded(needs, detail, self.check(needs).await)
+    }
+
+    /// Checks a request of an operator that this node executes by itself.
+    pub(crate) async fn authorize_root(&self, detail: &str) -> Result<(), Error> {
+        if self.is_restricted() && self.has_leader() {
+            self.ready().await?;
+        }
+        self.authorize(&[Need::Root], detail).await
+    }
+
+    /// Checks a write, so that one without permission does not reach the log.
+    pub(crate) async fn authorize_write(&self, operation: &Operation) -> Result<(), Error> {
+        if !self.is_restricted() && self.identity.auditor.is_none() {
+            return Ok(());
+        }
+        let needs = kv_statemachine::auth::needs(operation);
+        // Without the box, the future of every write would have to hold this large one.
+        Box::pin(self.authorize(&needs, &detail(operation))).await
+    }
+
+    /// Records that the state machine has rejected a write after all.
+    pub(crate) fn record_rejection(&self, operation: &Operation, error: &Error) {
+        use AuthError::{EmptyUser, OldRevision, PermissionDenied};
+        if let Some(auditor) = &self.identity.auditor
+            && let Some(EmptyUser | OldRevision | PermissionDenied) = error.auth()
+        {
+            let needs = kv_statemachine::auth::needs(operation);
+            auditor.record(&needs, &detail(operation), Some(error));
+        }
+    }
+
+    /// Records the outcome of a check, and returns it.
+    pub(crate) fn recorded<T>(
+        &self,
+        needs: &[Need],
+        detail: &str,
+        outcome: Result<T, Error>,
+    ) -> Result<T, Error> {
+        if let Some(auditor) = &self.identity.auditor {
+            auditor.record(needs, detail, outcome.as_ref().err());
+        }
+        outcome
+    }
+
+    /// Checks a request on the latest state. Before it is rejected, this node catches up: the
+    /// permission may just have been granted through another member.
+    pub async fn check(&self, needs: &[Need]) -> Result<(), Error> {
+        if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
+            return Ok(());
+        }
+        self.catch_up().await?;
+        self.check_on(&self.inner.reader.view(), needs)
+    }
+
+    fn check_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
+        if let Some(error) = self.identity.token_error
+            && view.auth().status().is_enabled
+            && needs.iter().any(|need| self.is_about_keys(view, need))
+        {
+            return Err(error.into());
+        }
+        Ok(view.authorize(&self.identity.caller, needs)?)
+    }
+
+    /// As in etcd, a lease counts only if it has keys, and not for the role `root`.
+    fn is_about_keys(&self, view: &KvView, need: &Need) -> bool {
+        match need {
+            Need::Root => false,
+            Need::Keys(..) => true,
+            Need::LeaseKeys(..) | Need::AllLeaseKeys => {
+                let without_roles = Caller::User { name: String::new(), auth_revision: None };
+                view.authorize(&self.identity.caller, &[Need::Root]).is_err()
+                    && view.authorize(&without_roles, std::slice::from_ref(need)).is_err()
+            }
+        }
+    }
+
+    fn is_restricted(&self) -> bool {
+        self.identity.caller != Caller::Node && self.auth_status().is_enabled
+    }
+
+    /// Waits until this node has applied what is committed, for a request that would be rejected
+    /// now. Without a leader it does not wait, so that operators can still look at a broken cluster.
+    /// Nor does it if too many requests wait already.
+    pub async fn catch_up(&self) -> Result<(), Error> {
+        let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
+        if self.has_leader() { self.ready().await } else { Ok(()) }
+    }
+}
+
+/// What the audit log says about an operation, apart from its keys.
+fn detail(operation: &Operation) -> String {
+    match operation {
+        Operation::Auth(change) => change.to_string(),
+        Operation::Compact(request) => format!("compact to revision {}", request.revision),
+        Operation::GrantLease(request) => format!("grant lease {:x}", request.lease),
+        Operation::Alarm(request) => {
+            format!(
+                "{:?} {} of member {:x}",
+                request.action, request.alarm.kind, request.alarm.member
+            )
+        }
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,173 @@
+//! Streams a backup of a running node: a file in etcd's database format, followed by its SHA-256.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use bytes::Bytes;
+use kv_statemachine::KvView;
+use kv_statemachine::auth::Need;
+use kv_statemachine::backup::{BackupError, Export};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::Client;
+use crate::error::Error;
+
+/// How many backups a node sends at a time. Each has a thread for slow reads, and keeps the old
+/// data of its state on the disk.
+pub(crate) const BACKUPS_AT_A_TIME: usize = 2;
+/// A backup ends if its reader takes no chunk for this time.
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The size of a chunk, as in etcd.
+const CHUNK_BYTES: usize = 32 * 1024;
+/// How many chunks are prepared before they are read.
+const QUEUE_LENGTH: usize = 8;
+const HASH_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
+
+type Chunk = Result<Bytes, Error>;
+
+/// A backup that is being read. Its chunks, one after the other, are a file in the format of
+/// `etcdctl snapshot save`. Dropping it cancels the backup.
+pub struct Backup {
+    chunks: mpsc::Receiver<Chunk>,
+    remaining_bytes: u64,
+}
+
+impl Backup {
+    /// The next chunk; `None` after the last one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`], [`Error::Stopped`], or [`Error::TimedOut`] if no chunk was taken for a
+    /// minute. The file is incomplete then.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.remaining_bytes == 0 {
+            return Ok(None);
+        }
+        let chunk = self.chunks.recv().await.ok_or(Error::Stopped)??;
+        self.remaining_bytes -= chunk.len() as u64;
+        Ok(Some(chunk))
+    }
+
+    /// The size of the chunks that are not read yet. The last 32 bytes are the SHA-256.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.remaining_bytes
+    }
+}
+
+impl Client {
+    /// Begins a backup of the keys with their history, the leases, the users and the roles. It
+    /// returns when the backup is measured, which reads all data once. Reads and writes continue.
+    ///
+    /// The backup has all writes that were acknowledged before the call. But if this member reaches
+    /// no leader, it has only what this member has applied, and there is no error.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TooManyRequests`] while two other backups are read from this node; see [`Error`].
+    pub async fn backup(&self) -> Result<Backup, Error> {
+        if self.has_leader()
+            && let Err(error) = self.ready().await
+        {
+            tracing::warn!(%error, "the backup may lack the latest writes");
+        }
+        let view = self.inner.reader.view();
+        self.authorize_on(&view, &[Need::Root])?;
+        let permit = Arc::clone(&self.inner.permits.backup).try_acquire_owned();
+        let permit = permit.map_err(|_| Error::TooManyRequests)?;
+
+        let (measured, size) = oneshot::channel();
+        let (written, mut unsent) = mpsc::channel(QUEUE_LENGTH);
+        self.inner.read_threads.spawn_blocking(move || {
+            write_backup(view, measured, &written);
+            drop(permit);
+        });
+        // The thread has no timers. This task ends it by dropping `unsent`.
+        let (sender, chunks) = mpsc::channel(2);
+        let stopping = self.inner.stopping.clone();
+        self.inner.runtime.spawn(async move {
+            tokio::select! {
+                () = forward(&mut unsent, &sender, READER_TIMEOUT) => {}
+                () = sender.closed() => {}
+                () = stopping.cancelled() => {}
+            }
+        });
+        Ok(Backup { remaining_bytes: size.await.map_err(|_| Error::Stopped)??, chunks })
+    }
+}
+
+/// Sends the size of a backup, and then its chunks, until they have no receiver.
+fn write_backup(
+    view: KvView,
+    measured: oneshot::Sender<Result<u64, Error>>,
+    chunks: &mpsc::Sender<Chunk>,
+) {
+    let failed = |error: BackupError| match error {
+        _ if chunks.is_closed() => Error::Stopped,
+        error => Error::Storage(error.to_string()),
+    };
+    let revision = view.revision();
+    let export = match Export::measure(view, &|| chunks.is_closed()) {
+        Ok(export) => export,
+        Err(error) => return drop(measured.send(Err(failed(error)))),
+    };
+    let bytes = export.size_bytes() + HASH_BYTES;
+    drop(measured.send(Ok(bytes)));
+    let sender = ChunkSender { chunks, hash: digest::Context::new(&SHA256) };
+    let mut out = BufWriter::with_capacity(CHUNK_BYTES, sender);
+    let written = export.write(&mut out).and_then(|()| Ok(out.flush()?));
+    let hash = out.into_parts().0.hash.finish();
+    let last = written.map(|()| Bytes::copy_from_slice(hash.as_ref())).map_err(failed);
+    match (last.is_ok(), chunks.blocking_send(last)) {
+        (true, Ok(())) => tracing::info!(revision, bytes, "backup sent"),
+        _ => tracing::warn!(revision, bytes, "backup not completed"),
+    }
+}
+
+/// Passes chunks on, until the reader is too slow.
+async fn forward(from: &mut mpsc::Receiver<Chunk>, to: &mpsc::Sender<Chunk>, limit: Duration) {
+    // The error needs its own room, since the queue is full at a timeout.
+    let Ok(room_for_error) = to.reserve().await else { return };
+    while let Some(chunk) = from.recv().await {
+        if timeout(limit, to.send(chunk)).await.is_err() {
+            return room_for_error.send(Err(Error::TimedOut));
+        }
+    }
+}
+
+/// Hashes what is written, and sends it in chunks.
+struct ChunkSender<'a> {
+    chunks: &'a mpsc::Sender<Chunk>,
+    hash: digest::Context,
+}
+
+impl Write for ChunkSender<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.hash.update(chunk);
+        let sent = self.chunks.blocking_send(Ok(Bytes::copy_from_slice(chunk)));
+        sent.map(|()| chunk.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reader_that_waits_too_long_gets_an_error() {
+        let (written, mut unsent) = mpsc::channel(QUEUE_LENGTH);
+        let (sender, chunks) = mpsc::channel(2);
+        (0..3).for_each(|_| written.try_send(Ok(Bytes::from("a"))).unwrap());
+        forward(&mut unsent, &sender, Duration::from_millis(1)).await;
+        let mut backup = Backup { chunks, remaining_bytes: 3 };
+        assert_eq!(backup.next().await, Ok(Some(Bytes::from("a"))));
+        assert_eq!(backup.next().await, Err(Error::TimedOut));
+    }
+}

@@ -1,0 +1,613 @@
+//! Leases: the client's calls, the leader's clock, and the way of renewals to the leader.
+//!
+//! ```text
+//!   follower                               leader
+//!   renew_lease ─▶ queue ═ many at once ═▶ round of heartbeats ─▶ LeaseKeeper ─▶ back
+//!                                                                 ▲       │ on a timer
+//!   renew_lease (at the leader itself) ───────────────────────────┘       ▼
+//!                                                             proposes expired leases
+//! ```
+//!
+//! Grants and revocations are writes like any other. The rules for the time of leases are those of
+//! the [`LeaseKeeper`], which the simulator runs too.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_statemachine::auth::{Access, Need};
+use kv_statemachine::background::leases::{LeaseAnswer, LeaseKeeper, LeaseTiming};
+use kv_statemachine::{
+    GrantLeaseRequest, GrantLeaseResponse, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
+    Response, check_grant,
+};
+use raft_core::{RoleName, Term, Time};
+use raft_replica::RETRY_BACKOFF;
+use raft_storage::StorageError;
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Client, Inner, Permit};
+use crate::calls::{self, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
+use crate::error::Error;
+
+/// How many messages about leases may be on the way to the leader at a time. Requests that arrive
+/// meanwhile share the next message.
+const MAX_MESSAGES: usize = 4;
+
+/// How many requests may wait until they are sent to the leader.
+const MAX_WAITING: usize = 100_000;
+
+/// How often a node that does not lead checks whether it has ended.
+const CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+/// Measures the time of leases while this node leads, and queues requests for another leader.
+pub struct Leases {
+    keeper: Arc<Mutex<LeaseKeeper>>,
+    /// The start of the keeper's clock.
+    began: Instant,
+    election_timeout: Duration,
+    /// To the task that sends requests to the leader.
+    to_leader: mpsc::Sender<Waiting>,
+    renewed: AtomicU64,
+    expired: AtomicU64,
+}
+
+/// A request that waits for the answer of the leader.
+type Waiting = (LeaseRequest, oneshot::Sender<LeaseReply>);
+
+/// The requests that wait to be sent to the leader.
+pub type LeaseQueue = mpsc::Receiver<Waiting>;
+
+/// How many leases there are, and what happened to them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaseCounts {
+    /// The leases that exist.
+    pub existing: u64,
+    /// Those that were ever granted in this cluster.
+    pub granted: u64,
+    /// How often this node renewed a lease while it led.
+    pub renewed: u64,
+    /// The leases that expired while this node led.
+    pub expired: u64,
+}
+
+/// The time of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTime {
+    /// The granted TTL.
+    pub ttl: Duration,
+    /// How long the lease has left, unless it is renewed.
+    pub remaining: Duration,
+}
+
+impl Leases {
+    /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
+    pub fn new(election_timeout: Duration) -> (Leases, LeaseQueue) {
+        let (to_leader, queue) = mpsc::channel(MAX_WAITING);
+        let leases = Leases {
+            keeper: Arc::new(Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout)))),
+            began: Instant::now(),
+            election_timeout,
+            to_leader,
+            renewed: AtomicU64::new(0),
+            expired: AtomicU64::new(0),
+        };
+        (leases, queue)
+    }
+
+    fn now(&self) -> Time {
+        Time(0).after(self.began.elapsed())
+    }
+
+    /// The shortest TTL that is granted, in seconds, as in etcd. A client must be able to renew a
+    /// lease after an election.
+    fn min_ttl_seconds(&self) -> i64 {
+        (self.election_timeout.as_secs_f64() * 1.5).ceil() as i64
+    }
+}
+
+/// Leases.
+impl Client {
+    /// Grants a lease with a new id. Keys are attached to it by
+    /// [`PutRequest::lease`](kv_statemachine::PutRequest::lease), and deleted when it ends. A TTL below the
+    /// minimum, which is one and a half election timeouts, is raised to that.
+    ///
+    /// To renew the lease automatically, use [`Client::hold_lease`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
+        let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
+        let ttl_seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+        self.grant_lease_with(GrantLeaseRequest { lease: 0, ttl_seconds }).await
+    }
+
+    /// Grants a lease with this id, or a new one if it is 0.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn grant_lease_with(
+        &self,
+        request: GrantLeaseRequest,
+    ) -> Result<GrantLeaseResponse, Error> {
+        let GrantLeaseRequest { mut lease, ttl_seconds } = request;
+        while lease == 0 {
+            let random = getrandom::u64().map_err(|error| Error::Storage(error.to_string()))?;
+            lease = (random >> 1).cast_signed();
+        }
+        let ttl_seconds = ttl_seconds.max(self.inner.leases.min_ttl_seconds());
+        let request = GrantLeaseRequest { lease, ttl_seconds };
+        check_grant(&request)?;
+        match self.write(Operation::GrantLease(request)).await? {
+            Response::GrantLease(response) => Ok(response),
+            _ => unreachable!("the response to a grant is a grant response"),
+        }
+    }
+
+    /// Ends a lease and deletes its keys. Returns the revision after that.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::LeaseNotFound`]; see [`Error`].
+    pub async fn revoke_lease(&self, lease: i64) -> Result<i64, Error> {
+        match self.write(Operation::RevokeLease { lease }).await? {
+            Response::RevokeLease { revision } => Ok(revision),
+            _ => unreachable!("the response to a revocation is a revoke response"),
+        }
+    }
+
+    /// Renews a lease, so that its whole TTL begins again. Returns the TTL. `None` if there is no
+    /// such lease.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
+        self.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
+        Ok(self.ask_about_lease(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
+    }
+
+    /// How long a lease has left. `None` if there is no such lease.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>, Error> {
+        self.authorize(&[], "").await?;
+        self.ask_about_lease(LeaseRequest { lease, renews: false }).await
+    }
+
+    /// The keys of a lease, in order. `None` if there is no such lease.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn lease_keys(&self, lease: i64) -> Result<Option<Vec<Bytes>>, Error> {
+        self.inner.handle.read_index().await?;
+        Ok(self.read_lease_keys(lease, None).await?.0)
+    }
+
+    /// The ids of all leases that this node knows of.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn leases(&self) -> Result<Vec<i64>, Error> {
+        Ok(self.read_leases(None).await?.0)
+    }
+
+    /// As [`Client::leases`], with a permit for a large read.
+    pub async fn read_leases(&self, permit: Permit) -> Result<(Vec<i64>, Permit), Error> {
+        let read = |view: &kv_statemachine::KvView| {
+            view.leases().map(|lease| Ok(lease.map_err(storage_error)?.id)).collect()
+        };
+        self.read_authorized(vec![Need::AllLeaseKeys], permit, read).await
+    }
+
+    /// The keys of a lease in the state of this node.
+    pub async fn read_lease_keys(
+        &self,
+        lease: i64,
+        permit: Permit,
+    ) -> Result<(Option<Vec<Bytes>>, Permit), Error> {
+        let read = move |view: &kv_statemachine::KvView| match view.lease(lease) {
+            Ok(None) => Ok(None),
+            Ok(Some(_)) => view.lease_keys(lease).map(Some).map_err(storage_error),
+            Err(error) => Err(storage_error(error)),
+        };
+        self.read_authorized(vec![Need::LeaseKeys(Access::Read, lease)], permit, read).await
+    }
+
+    /// The election timeout of the node.
+    pub fn election_timeout(&self) -> Duration {
+        self.inner.leases.election_timeout
+    }
+
+    /// What happened to leases, for metrics.
+    pub(crate) fn lease_counts(&self) -> LeaseCounts {
+        let (view, leases) = (self.inner.reader.view(), &self.inner.leases);
+        LeaseCounts {
+            existing: view.lease_count(),
+            granted: view.leases_granted(),
+            renewed: leases.renewed.load(Ordering::Relaxed),
+            expired: leases.expired.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Asks the leader, which may be this node, until there is an answer.
+    ///
+    /// An answer is discarded if it comes later than an election timeout after the request. A
+    /// client counts the TTL from the answer, but the next leader counts it from its election. So
+    /// after a late answer, the lease could end before the client expects it.
+    async fn ask_about_lease(&self, request: LeaseRequest) -> Result<Option<LeaseTime>, Error> {
+        let (inner, began) = (&self.inner, Instant::now());
+        loop {
+            let asked = Instant::now();
+            let leader = inner.replica.leadership().borrow().leader;
+            let reply = match leader {
+                Some(leader) if leader == inner.handle.member => {
+                    inner.handle_lease_requests(&[request]).await.pop().unwrap_or(LeaseReply::Retry)
+                }
+                Some(_) => self.ask_leader(request).await?,
+                None => LeaseReply::Retry,
+            };
+            let reply = self.renew_by_log(request.lease, reply).await?;
+            match reply {
+                LeaseReply::NotFound => return Ok(None),
+                LeaseReply::Remaining { ttl_seconds, remaining }
+                    if asked.elapsed() <= inner.leases.election_timeout =>
+                {
+                    let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
+                    return Ok(Some(LeaseTime { ttl, remaining }));
+                }
+                _ if inner.replica.has_ended() => return Err(Error::Stopped),
+                _ if began.elapsed() + RETRY_BACKOFF >= inner.limits.timeout => {
+                    return Err(Error::TimedOut);
+                }
+                _ => inner.handle.wait_for_leader_change().await,
+            }
+        }
+    }
+
+    async fn ask_leader(&self, request: LeaseRequest) -> Result<LeaseReply, Error> {
+        let (caller, reply) = oneshot::channel();
+        match self.inner.leases.to_leader.try_send((request, caller)) {
+            Ok(()) => reply.await.map_err(|_dropped| Error::Stopped),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(Error::TooManyRequests),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(Error::Stopped),
+        }
+    }
+
+    /// Renews a lease by a command in the log, if the leader replied that this is necessary: for a
+    /// lease with a TTL above one minute. The next leader then knows when it was renewed.
+    async fn renew_by_log(&self, lease: i64, reply: LeaseReply) -> Result<LeaseReply, Error> {
+        let LeaseReply::RenewByLog { ttl_seconds, granted_at } = reply else { return Ok(reply) };
+        match self.write(Operation::RenewLease { lease, granted_at }).await {
+            Ok(_) => {
+                let remaining = Duration::from_secs(ttl_seconds.unsigned_abs());
+                Ok(LeaseReply::Remaining { ttl_seconds, remaining })
+            }
+            Err(Error::Request(KvError::LeaseNotFound)) => Ok(LeaseReply::NotFound),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn storage_error(error: StorageError) -> Error {
+    Error::Storage(error.to_string())
+}
+
+impl Inner {
+    /// The term in which this node leads, if it does.
+    pub fn leading_term(&self) -> Option<Term> {
+        let leadership = *self.replica.leadership().borrow();
+        (leadership.role == RoleName::Leader).then_some(leadership.term)
+    }
+
+    /// Answers requests about the time of leases, if this node leads. One round of heartbeats
+    /// confirms all of them.
+    pub async fn handle_lease_requests(&self, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
+        let leases = &self.leases;
+        let retry = || vec![LeaseReply::Retry; requests.len()];
+        // The term, and the time at which the requests arrived.
+        let Some(call) = LeaseKeeper::begin(leases.now(), self.leading_term()) else {
+            return retry();
+        };
+        if self.replica.read_index(leases.election_timeout).await.is_err() {
+            return retry();
+        }
+        let mut keeper = leases.keeper.lock().await;
+        // The view is taken before the time is read. In the other order, a lease could be granted
+        // in between, and its TTL would begin before the grant.
+        let view = self.reader.view();
+        let (now, leading_term) = (leases.now(), self.leading_term());
+        let mut answer = |request: &LeaseRequest| {
+            let answer = match request.renews {
+                true => keeper.renew(now, &view, leading_term, call, request.lease),
+                false => keeper.time_to_live(now, &view, leading_term, call, request.lease),
+            };
+            match answer {
+                Ok(LeaseAnswer::Remaining { lease, remaining }) => {
+                    leases.renewed.fetch_add(u64::from(request.renews), Ordering::Relaxed);
+                    LeaseReply::Remaining { ttl_seconds: lease.ttl_seconds, remaining }
+                }
+                Ok(LeaseAnswer::Propose(lease)) => {
+                    leases.renewed.fetch_add(1, Ordering::Relaxed);
+                    let (ttl_seconds, granted_at) = (lease.ttl_seconds, lease.granted_at);
+                    LeaseReply::RenewByLog { ttl_seconds, granted_at }
+                }
+                Ok(LeaseAnswer::NotFound) => LeaseReply::NotFound,
+                Ok(LeaseAnswer::Retry) => LeaseReply::Retry,
+                Err(error) => {
+                    tracing::warn!(%error, lease = request.lease, "the lease cannot be read");
+                    LeaseReply::Retry
+                }
+            }
+        };
+        requests.iter().map(&mut answer).collect()
+    }
+}
+
+/// Starts the background tasks of a node that deal with leases.
+pub fn run(client: &Client, queue: LeaseQueue) {
+    let runtime = &client.inner.runtime;
+    runtime.spawn(send_to_leader(client.clone(), queue));
+    runtime.spawn(keep_time(client.clone()));
+}
+
+/// Sends requests about leases to the leader, many in one message.
+async fn send_to_leader(client: Client, mut queue: LeaseQueue) {
+    let permits = Arc::new(Semaphore::new(MAX_MESSAGES));
+    let mut waiting = Vec::new();
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        if queue.recv_many(&mut waiting, MAX_LEASE_REQUESTS).await == 0 {
+            return;
+        }
+        let waiting = std::mem::take(&mut waiting);
+        let inner = Arc::clone(&client.inner);
+        client.inner.runtime.spawn(async move {
+            let (requests, callers): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+            let leader = inner.replica.leadership().borrow().leader;
+            let transport = inner.handle.transport.upgrade();
+            let replies = match (leader, transport) {
+                (Some(leader), Some(transport)) => {
+                    let limit = inner.leases.election_timeout;
+                    calls::ask_leases(&transport, leader, &requests, limit).await
+                }
+                _ => vec![LeaseReply::Retry; requests.len()],
+            };
+            for (caller, reply) in callers.into_iter().zip(replies) {
+                // The caller may be gone.
+                let _ = caller.send(reply);
+            }
+            drop(permit);
+        });
+    }
+}
+
+/// Runs the [`LeaseKeeper`] on a timer until the node has ended, and proposes what it returns.
+async fn keep_time(client: Client) {
+    let inner = &client.inner;
+    let mut leadership = inner.replica.leadership();
+    while !inner.replica.has_ended() {
+        leadership.mark_unchanged();
+        let leading_term = inner.leading_term();
+        let due = match run_keeper(&client, leading_term).await {
+            Ok(due) => due,
+            Err(error) => {
+                tracing::warn!(%error, "the leases cannot be read, tried again soon");
+                Vec::new()
+            }
+        };
+        let pause = match leading_term {
+            None => CHECK_PAUSE,
+            Some(term) => {
+                let keeper = inner.leases.keeper.lock().await;
+                // The keeper begins when the first entry of the term is applied.
+                if keeper.has_begun(term) {
+                    keeper.pause(inner.leases.now())
+                } else {
+                    RETRY_BACKOFF
+                }
+            }
+        };
+        // When the leadership changes, the keeper must run again without waiting for the proposals.
+        tokio::select! {
+            () = propose(&client, due) => {}
+            _ = leadership.changed() => continue,
+        }
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            _ = leadership.changed() => {}
+        }
+    }
+}
+
+async fn run_keeper(client: &Client, leading_term: Option<Term>) -> Result<Vec<Operation>, Error> {
+    let inner = Arc::clone(&client.inner);
+    // The first run of a leader reads all leases, so it needs a thread that may block. It is none of
+    // those for slow reads, since leases must expire even if these are all busy. The lock is
+    // acquired on that thread, so that nobody holds it while waiting for the thread.
+    let run = move || {
+        let mut keeper = inner.leases.keeper.blocking_lock();
+        let view = inner.reader.view();
+        keeper.run(inner.leases.now(), &view, leading_term)
+    };
+    let ran = client.inner.runtime.spawn_blocking(run).await;
+    ran.unwrap_or(Ok(Vec::new())).map_err(storage_error)
+}
+
+/// Proposes operations at the same time, and waits for all of them. What fails is proposed again by
+/// a later run.
+async fn propose(client: &Client, operations: Vec<Operation>) {
+    let mut proposals = JoinSet::new();
+    for operation in operations {
+        let client = client.clone();
+        proposals.spawn(async move {
+            let event = match &operation {
+                Operation::LeaseTime(LeaseTimeRequest { event, .. }) => Some(*event),
+                _ => None,
+            };
+            match (event, client.write(operation).await) {
+                (
+                    Some(LeaseTimeEvent::Expired { lease, .. }),
+                    Ok(Response::LeaseTime { has_effect: true }),
+                ) => {
+                    client.inner.leases.expired.fetch_add(1, Ordering::Relaxed);
+                    tracing::debug!(lease = format!("{lease:x}"), "lease expired");
+                }
+                (_, Ok(_)) => {}
+                (event, Err(error)) => {
+                    tracing::debug!(?event, %error, "not proposed, tried again soon");
+                }
+            }
+        });
+    }
+    while proposals.join_next().await.is_some() {}
+}
+
+/// A lease that is renewed as long as this value exists, and revoked when it is dropped.
+///
+/// ```no_run
+/// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+/// let lease = client.hold_lease(std::time::Duration::from_secs(10)).await?;
+/// let request = kv_statemachine::PutRequest::of("workers/7", "busy");
+/// client.put_with(kv_statemachine::PutRequest { lease: lease.id(), ..request }).await?;
+/// tokio::select! {
+///     () = lease.lost() => { /* The key may be deleted: stop the work. */ }
+///     () = async { /* The work. */ } => {}
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct HeldLease {
+    id: i64,
+    client: Option<Client>,
+    lost: watch::Receiver<bool>,
+    _renewing: AbortOnDropHandle<()>,
+}
+
+impl Client {
+    /// Grants a lease that renews itself until it is dropped. See [`HeldLease`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn hold_lease(&self, ttl: Duration) -> Result<HeldLease, Error> {
+        let granted = Instant::now();
+        let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
+        let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
+        let (is_lost, lost) = watch::channel(false);
+        let client = self.clone();
+        let renewing = self.inner.runtime.spawn(async move {
+            renew_until_lost(&client, lease, ttl, granted).await;
+            is_lost.send_replace(true);
+        });
+        Ok(HeldLease {
+            id: lease,
+            client: Some(self.clone()),
+            lost,
+            _renewing: AbortOnDropHandle::new(renewing),
+        })
+    }
+}
+
+impl HeldLease {
+    /// The id, for [`PutRequest::lease`](kv_statemachine::PutRequest::lease).
+    pub fn id(&self) -> i64 {
+        self.id
+    }
+
+    /// Whether the lease may have ended; see [`HeldLease::lost`].
+    pub fn is_lost(&self) -> bool {
+        *self.lost.borrow()
+    }
+
+    /// Waits until the lease may have ended: it was revoked, or could not be renewed for its TTL.
+    pub async fn lost(&self) {
+        // If the sender is dropped, the node has ended and renews nothing more.
+        let _ = self.lost.clone().wait_for(|is_lost| *is_lost).await;
+    }
+
+    /// Ends the lease, and waits until its keys are deleted.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`]. The lease is not renewed any more in any case.
+    pub async fn revoke(mut self) -> Result<(), Error> {
+        let Some(client) = self.client.take() else { return Ok(()) };
+        match client.revoke_lease(self.id).await {
+            Ok(_) | Err(Error::Request(KvError::LeaseNotFound)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Drop for HeldLease {
+    /// Revokes the lease in the background. If that fails, the lease expires.
+    fn drop(&mut self) {
+        if let Some(client) = self.client.take() {
+            let (runtime, id) = (client.inner.runtime.clone(), self.id);
+            runtime.spawn(async move {
+                if let Err(error) = client.revoke_lease(id).await {
+                    tracing::debug!(%error, lease = format!("{id:x}"), "lease not revoked");
+                }
+            });
+        }
+    }
+}
+
+/// Renews a lease three times in its TTL. Returns when it may have ended. `renewed` is the time at
+/// which the last successful renewal was requested.
+async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewed: Instant) {
+    loop {
+        let left = ttl.saturating_sub(renewed.elapsed());
+        tokio::time::sleep((ttl / 3).min(left / 2)).await;
+        let left = ttl.saturating_sub(renewed.elapsed());
+        if left < RETRY_BACKOFF {
+            return;
+        }
+        let asked = Instant::now();
+        match tokio::time::timeout(left, client.renew_lease(lease)).await {
+            Ok(Ok(Some(_))) => renewed = asked,
+            Ok(Ok(None) | Err(Error::Stopped)) | Err(_) => return,
+            Ok(Err(error)) => {
+                tracing::debug!(%error, lease = format!("{lease:x}"), "lease not renewed yet");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Handle;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    /// More than there are.
+    const READ_THREADS: usize = 100;
+
+    #[tokio::test]
+    async fn leases_expire_while_all_threads_for_reads_are_busy() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        client.ready().await.expect("a single node leads at once");
+        let end = CancellationToken::new();
+        for _ in 0..READ_THREADS {
+            let end = end.clone();
+            let read = move || Handle::current().block_on(end.cancelled());
+            client.inner.read_threads.spawn_blocking(read);
+        }
+        let run = run_keeper(&client, client.inner.leading_term());
+        let ran = tokio::time::timeout(Duration::from_secs(10), run).await;
+        assert_eq!(ran.expect("it needs none of these threads"), Ok(Vec::new()));
+        end.cancel();
+        service.stop().await;
+    }
+}

@@ -1,0 +1,370 @@
+//! Locks and elections, with the same keys as etcd's Go package `concurrency`, so that clients of
+//! both exclude each other.
+//!
+//! To get a lock, a client creates a key below the name of the lock, attached to a lease. The
+//! oldest key has the lock. The others wait until all older keys are deleted. An election is a lock
+//! whose keys have values.
+//!
+//! ```text
+//!   jobs/7/694d8a1f22b3c801   created in revision 12   has the lock
+//!   jobs/7/694d8a1f22b3c805   created in revision 15   waits for the first one
+//! ```
+
+use std::future::pending;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_statemachine::watch::{EventKind, WatchRequest};
+use kv_statemachine::{
+    Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KeyValue, KvError,
+    PutRequest, RangeRequest, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest,
+    TxnResponse,
+};
+
+use raft_replica::Trace;
+
+use super::{Client, Consistency, HeldLease, Watch};
+use crate::error::Error;
+
+/// A lock, or the leadership after an election, for as long as this value exists.
+///
+/// Its lease renews itself. When this is dropped, the lease is revoked, and the client that has
+/// waited longest gets the lock.
+pub struct HeldLock {
+    client: Client,
+    lock_key: LockKey,
+    lease: HeldLease,
+}
+
+impl HeldLock {
+    /// The key that has the lock. A transaction can compare its create revision with
+    /// [`HeldLock::create_revision`], and so write only while the lock is held.
+    pub fn key(&self) -> &Bytes {
+        &self.lock_key.key
+    }
+
+    /// The revision in which the key was created.
+    pub fn create_revision(&self) -> i64 {
+        self.lock_key.create_revision
+    }
+
+    /// Waits until the lock may be lost: the lease could not be renewed, or was revoked.
+    pub async fn lost(&self) {
+        self.lease.lost().await;
+    }
+
+    /// Changes the value that others see: after an election, what the leader announces.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotElected`] if the lock is lost; see [`Error`].
+    pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<(), Error> {
+        self.client.set_value(&self.lock_key, self.lease.id(), value.into()).await.map(drop)
+    }
+
+    /// Releases the lock, and waits until others can have it.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`]. The lock ends in any case, at the latest when its lease expires.
+    pub async fn release(self) -> Result<(), Error> {
+        self.lease.revoke().await
+    }
+}
+
+/// A key that has a lock or waits for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockKey {
+    /// The key: the name of the lock, then the lease's id.
+    pub key: Bytes,
+    /// The revision that created the key, which decides its place in the queue.
+    pub create_revision: i64,
+    /// The revision of the store when the key was created or found.
+    pub revision: i64,
+}
+
+/// Deletes the key when this is dropped, unless `lock_key` is `None`. So a client that no longer
+/// waits for a lock leaves no key behind.
+struct DeleteOnDrop {
+    client: Client,
+    lock_key: Option<LockKey>,
+}
+
+impl Drop for DeleteOnDrop {
+    fn drop(&mut self) {
+        let Some(lock_key) = self.lock_key.take() else { return };
+        let client = self.client.clone();
+        self.client.inner.runtime.spawn(async move {
+            // If this fails, the key is deleted when its lease expires.
+            if let Err(error) = client.resign(&lock_key).await {
+                tracing::debug!(%error, "a key that waited for a lock is not deleted");
+            }
+        });
+    }
+}
+
+/// Locks and elections.
+impl Client {
+    /// Waits for a lock. If the node fails, others can have it after `ttl`.
+    ///
+    /// ```no_run
+    /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+    /// let lock = client.lock("jobs/7", std::time::Duration::from_secs(10)).await?;
+    /// tokio::select! {
+    ///     () = lock.lost() => { /* Somebody else may have the lock: stop the work. */ }
+    ///     () = async { /* The work. */ } => {}
+    /// }
+    /// lock.release().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::LockLost`] if the lease ended while this waited; see [`Error`].
+    pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<HeldLock, Error> {
+        self.campaign(name, Bytes::new(), ttl).await
+    }
+
+    /// Waits until this client is elected under a name. Others can see `value` from now on, until
+    /// the returned value is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::LockLost`] if the lease ended while this waited; see [`Error`].
+    pub async fn campaign(
+        &self,
+        name: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<HeldLock, Error> {
+        let (name, lease) = (name.into(), self.hold_lease(ttl).await?);
+        let (lock_key, _) = tokio::select! {
+            acquired = self.acquire_lock(&name, lease.id(), value.into()) => acquired?,
+            () = lease.lost() => return Err(Error::LockLost),
+        };
+        Ok(HeldLock { client: self.clone(), lock_key, lease })
+    }
+
+    /// Observes who is elected under a name: returns the current leader's key, and then each change
+    /// of the leader or of what it announces.
+    pub fn observe(&self, name: impl Into<Bytes>) -> ElectionObserver {
+        ElectionObserver { client: self.clone(), keys: keys_below(&name.into()), watch: None }
+    }
+
+    /// Creates a key below the name, and waits until it is the oldest one there, which has the
+    /// lock. Returns it with the revision of the store at that time. If the returned future is
+    /// dropped, the key is deleted.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::LockLost`] if the key was deleted while this waited; see [`Error`].
+    pub async fn acquire_lock(
+        &self,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<(LockKey, i64), Error> {
+        let key = key_of(name, lease);
+        let put = PutRequest { lease, ..PutRequest::of(key.clone(), value.clone()) };
+        let request = TxnRequest {
+            compare: vec![created_in(&key, 0)],
+            success: vec![RequestOp::Put(put)],
+            failure: vec![RequestOp::Range(RangeRequest::of(KeyRange::single(key.clone())))],
+        };
+        let client = self.clone();
+        // If the caller is gone, the result is dropped, and the key is deleted.
+        let created = self.inner.runtime.spawn(Trace::continue_in(async move {
+            let answer = client.txn(request, Consistency::Linearizable).await?;
+            let revision = answer.revision;
+            let existing = found(answer);
+            let create_revision = existing.as_ref().map_or(revision, |kv| kv.create_revision);
+            let lock_key = LockKey { key, create_revision, revision };
+            Ok::<_, Error>((
+                DeleteOnDrop { client, lock_key: Some(lock_key.clone()) },
+                lock_key,
+                existing,
+            ))
+        }));
+        let (mut delete_on_drop, lock_key, existing) =
+            created.await.unwrap_or(Err(Error::Stopped))?;
+        if existing.is_some_and(|kv| kv.value != value) {
+            self.set_value(&lock_key, lease, value).await?;
+        }
+        self.wait_for_older(name, lock_key.create_revision).await?;
+        // The lease may have ended in the meantime.
+        let request = RangeRequest::of(KeyRange::single(lock_key.key.clone()));
+        let answer = self.range(request, Consistency::Linearizable).await?;
+        if answer.kvs.first().is_none_or(|kv| kv.create_revision != lock_key.create_revision) {
+            return Err(Error::LockLost);
+        }
+        delete_on_drop.lock_key = None;
+        Ok((lock_key, answer.revision))
+    }
+
+    /// Waits until all keys below a name that are older than a revision are deleted.
+    async fn wait_for_older(&self, name: &Bytes, create_revision: i64) -> Result<(), Error> {
+        loop {
+            // Wait only for the youngest of them, so that each deletion wakes one client.
+            let request = RangeRequest {
+                limit: 1,
+                sort_order: SortOrder::Descend,
+                sort_target: SortTarget::Create,
+                max_create_revision: create_revision - 1,
+                ..RangeRequest::of(keys_below(name))
+            };
+            let answer = self.range(request, Consistency::Linearizable).await?;
+            let Some(older) = answer.kvs.into_iter().next() else { return Ok(()) };
+            let mut watch = self.watch(WatchRequest {
+                start_revision: answer.revision + 1,
+                no_put: true,
+                ..KeyRange::single(older.key).into()
+            })?;
+            match watch.next().await {
+                // The deletion may have been compacted, so look for older keys again.
+                Some(Ok(_) | Err(Error::Request(KvError::Compacted))) => {}
+                Some(Err(error)) => return Err(error),
+                None => unreachable!("a watch returns an error before it ends"),
+            }
+        }
+    }
+
+    /// Writes a new value, if the key was not deleted since it was created. Returns the revision.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotElected`] if it was deleted; see [`Error`].
+    pub async fn set_value(
+        &self,
+        lock_key: &LockKey,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<i64, Error> {
+        let put = PutRequest { lease, ..PutRequest::of(lock_key.key.clone(), value) };
+        let answer = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
+        if answer.succeeded { Ok(answer.revision) } else { Err(Error::NotElected) }
+    }
+
+    /// Deletes a key, unless it was already deleted. Returns the revision.
+    pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
+        let range = KeyRange::single(lock_key.key.clone());
+        let delete = RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
+        Ok(self.if_not_deleted(lock_key, delete).await?.revision)
+    }
+
+    /// Executes the operation, if the key was not deleted since it was created.
+    async fn if_not_deleted(
+        &self,
+        lock_key: &LockKey,
+        operation: RequestOp,
+    ) -> Result<TxnResponse, Error> {
+        let request = TxnRequest {
+            compare: vec![created_in(&lock_key.key, lock_key.create_revision)],
+            success: vec![operation],
+            failure: Vec::new(),
+        };
+        self.txn(request, Consistency::Linearizable).await
+    }
+
+    /// The key that is elected under a name, if there is one, with the revision of the store.
+    pub async fn elected(&self, keys: &KeyRange) -> Result<(i64, Option<KeyValue>), Error> {
+        let request = RangeRequest {
+            limit: 1,
+            sort_order: SortOrder::Ascend,
+            sort_target: SortTarget::Create,
+            ..RangeRequest::of(keys.clone())
+        };
+        let answer = self.range(request, Consistency::Linearizable).await?;
+        Ok((answer.revision, answer.kvs.into_iter().next()))
+    }
+}
+
+/// The result of an election and its changes. [`Client::observe`] returns it.
+pub struct ElectionObserver {
+    client: Client,
+    keys: KeyRange,
+    /// The changes of the elected key.
+    watch: Option<Watch>,
+}
+
+impl ElectionObserver {
+    /// Waits for the next leader, or the next value of the current one. A leader that is replaced
+    /// before this reads its key is left out. This can be cancelled without loss.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn next(&mut self) -> Result<KeyValue, Error> {
+        Ok(self.next_with_revision().await?.1)
+    }
+
+    /// As [`ElectionObserver::next`], with the revision of the store in which the key was found.
+    pub async fn next_with_revision(&mut self) -> Result<(i64, KeyValue), Error> {
+        loop {
+            let Some(watch) = &mut self.watch else {
+                let (revision, elected) = self.client.elected(&self.keys).await?;
+                let (revision, elected) = match elected {
+                    Some(elected) => (revision, elected),
+                    None => match self.first_created(revision + 1).await? {
+                        Some(elected) => (elected.mod_revision, elected),
+                        None => continue,
+                    },
+                };
+                self.watch = Some(self.client.watch(WatchRequest {
+                    start_revision: revision + 1,
+                    ..KeyRange::single(elected.key.clone()).into()
+                })?);
+                return Ok((revision, elected));
+            };
+            match watch.next().await {
+                Some(Ok(event)) if event.kind == EventKind::Put => {
+                    return Ok((event.kv.mod_revision, event.kv));
+                }
+                // The key was deleted, or may have been: find out who is elected now.
+                Some(Ok(_) | Err(Error::Request(KvError::Compacted))) => self.watch = None,
+                Some(Err(error)) => return Err(error),
+                // An earlier call returned the error that ended the watch.
+                None => return pending().await,
+            }
+        }
+    }
+
+    /// Waits for the first key that is created from this revision on. `None` if that change is
+    /// compacted.
+    async fn first_created(&self, start_revision: i64) -> Result<Option<KeyValue>, Error> {
+        let request = WatchRequest { start_revision, no_delete: true, ..self.keys.clone().into() };
+        match self.client.watch(request)?.next().await {
+            Some(Ok(event)) => Ok(Some(event.kv)),
+            Some(Err(Error::Request(KvError::Compacted))) | None => Ok(None),
+            Some(Err(error)) => Err(error),
+        }
+    }
+}
+
+/// The keys below a name.
+pub fn keys_below(name: &Bytes) -> KeyRange {
+    KeyRange::prefix([name.as_ref(), b"/"].concat())
+}
+
+/// The key of a lease below a name. The id is written in hexadecimal, a negative one with a minus
+/// sign, as Go does.
+fn key_of(name: &Bytes, lease: i64) -> Bytes {
+    let sign = if lease < 0 { "-" } else { "" };
+    let id = format!("/{sign}{:x}", lease.unsigned_abs());
+    [name.as_ref(), id.as_bytes()].concat().into()
+}
+
+fn created_in(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        range: KeyRange::single(key.clone()),
+        result: CompareResult::Equal,
+        operand: CompareOperand::CreateRevision(revision),
+    }
+}
+
+/// The key that a transaction has read, if it has read one.
+fn found(answer: TxnResponse) -> Option<KeyValue> {
+    match answer.responses.into_iter().next() {
+        Some(ResponseOp::Range(range)) => range.kvs.into_iter().next(),
+        _ => None,
+    }
+}

@@ -1,0 +1,171 @@
+//! The members of the cluster: listing and changing them, and moving the leader.
+//!
+//! [`NodeHandle::change`](raft_replica::NodeHandle::change) does the work. This module adds
+//! authorization, etcd's errors, and the names and client URLs that members publish in the store.
+
+use kv_statemachine::auth::{Caller, Need};
+use kv_statemachine::{KvReader, KvView};
+use raft_core::{Membership, NodeId, Rejection, RoleName};
+use raft_driver::request::{NotDone, RequestError, Unknown};
+use raft_net::{ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus};
+use raft_replica::membership::{self, InitialMember};
+use raft_replica::{CallError, MemberRecords};
+use raft_storage::StorageError;
+
+use super::{Client, Consistency};
+use crate::error::Error;
+
+impl Client {
+    /// The members of the cluster.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn members(&self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
+        let view = self.view(consistency).await?;
+        members(&view, &self.inner.replica.status().membership)
+            .map_err(|error| Error::Storage(error.to_string()))
+    }
+
+    /// Adds a voter, or a learner, which has no vote until it is promoted. Start the new member
+    /// after this. Returns the new member and all members.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Members`] if it is rejected, [`Error::ChangeUnknown`] if it may have been made; see
+    /// [`Error`].
+    pub async fn member_add<U: Into<String>>(
+        &self,
+        peer_urls: impl IntoIterator<Item = U>,
+        is_learner: bool,
+    ) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
+        let peer_urls = peer_urls.into_iter().map(Into::into).collect();
+        let Changed { member, members } =
+            self.change(MemberChange::Add { peer_urls, is_learner }).await?;
+        let added = members.iter().find(|other| other.id == member).cloned();
+        Ok((added.ok_or(Error::Members(ChangeRejection::MemberNotFound))?, members))
+    }
+
+    /// Removes a member permanently. The member then stops by itself. Returns the members that are
+    /// left.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::member_add`].
+    pub async fn member_remove(&self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
+        Ok(self.change(MemberChange::Remove(id)).await?.members)
+    }
+
+    /// Gives a vote to a learner that has caught up. Returns all members.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::member_add`].
+    pub async fn member_promote(&self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
+        Ok(self.change(MemberChange::Promote(id)).await?.members)
+    }
+
+    /// Changes the peer URLs of a member. Returns all members.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::member_add`].
+    pub async fn member_update<U: Into<String>>(
+        &self,
+        id: NodeId,
+        peer_urls: impl IntoIterator<Item = U>,
+    ) -> Result<Vec<MemberStatus>, Error> {
+        let peer_urls = peer_urls.into_iter().map(Into::into).collect();
+        Ok(self.change(MemberChange::Update { id, peer_urls }).await?.members)
+    }
+
+    /// Transfers the leadership to another voter. Only the leader accepts this.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotLeader`], [`Error::BadTransferee`], [`Error::TransferTimedOut`]; see
+    /// [`Error`].
+    pub async fn move_leader(&self, to: NodeId) -> Result<(), Error> {
+        self.authorize_root(&format!("make {to:x} the leader")).await?;
+        let status = self.inner.replica.status();
+        if status.role != RoleName::Leader {
+            return Err(Error::NotLeader);
+        }
+        if !status.membership.voters.contains(&to) {
+            return Err(Error::BadTransferee);
+        }
+        if to == self.inner.handle.member {
+            return Ok(());
+        }
+        let limit = self.inner.limits.timeout;
+        match self.inner.replica.transfer_leadership(Some(to), limit).await {
+            Ok(_) => Ok(()),
+            Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
+            Err(CallError::Request(error)) => Err(match error {
+                RequestError::NotDone(NotDone::Rejected(Rejection::BadTransferTarget)) => {
+                    Error::BadTransferee
+                }
+                RequestError::NotDone(
+                    NotDone::Rejected(Rejection::NotLeader) | NotDone::NoLeader,
+                ) => Error::NotLeader,
+                RequestError::NotDone(NotDone::Rejected(Rejection::LeadershipLost)) => {
+                    Error::LeaderChanged
+                }
+                RequestError::NotDone(NotDone::Stopping)
+                | RequestError::Unknown(Unknown::Stopping) => Error::Stopped,
+                RequestError::NotDone(_) | RequestError::Unknown(_) => Error::TransferTimedOut,
+            }),
+        }
+    }
+
+    async fn change(&self, change: MemberChange) -> Result<Changed, Error> {
+        let detail = match &change {
+            MemberChange::Add { peer_urls, .. } => format!("member at {}", peer_urls.join(",")),
+            MemberChange::Update { id, peer_urls } => {
+                format!("member {id:x} at {}", peer_urls.join(","))
+            }
+            MemberChange::Remove(id) | MemberChange::Promote(id) => format!("member {id:x}"),
+        };
+        // The leader does not check the caller again. So this node must know all changes of users,
+        // even if it has no leader yet, or authentication seems to be disabled.
+        if self.identity.caller != Caller::Node {
+            self.ready().await?;
+        }
+        self.authorize(&[Need::Root], &detail).await?;
+        let changed = self.inner.handle.change(change).await;
+        changed.map_err(|failure| match failure {
+            ChangeFailure::Rejected(rejection) => Error::Members(rejection),
+            ChangeFailure::Unknown => Error::ChangeUnknown,
+            ChangeFailure::NotMade if self.inner.replica.has_ended() => Error::Stopped,
+            ChangeFailure::NotMade => Error::TimedOut,
+        })
+    }
+}
+
+/// The members, as the store records them.
+pub(crate) struct PublishedMembers(pub KvReader);
+
+impl MemberRecords for PublishedMembers {
+    fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
+        members(&self.0.view(), membership)
+    }
+
+    fn is_removed(&self, id: NodeId) -> bool {
+        self.0.view().membership().is_ok_and(|membership| membership.removed.contains(&id))
+    }
+}
+
+/// The members of a membership, with the names and client URLs that they have published.
+fn members(view: &KvView, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
+    let published = view.member_attributes()?;
+    let status = |(id, initial_member): (NodeId, InitialMember)| {
+        let attributes = published.iter().find(|(member, _)| *member == id);
+        let (name, client_urls) = match attributes {
+            Some((_, attributes)) => (attributes.name.clone(), attributes.client_urls.clone()),
+            None => (initial_member.name, Vec::new()),
+        };
+        let is_learner = membership.is_learner(id);
+        MemberStatus { id, name, peer_urls: initial_member.peer_urls, client_urls, is_learner }
+    };
+    Ok(membership::members(membership).into_iter().map(status).collect())
+}

@@ -1,0 +1,157 @@
+//! Simple tokens: `SECRET.INDEX`, a random secret and the index of an entry in the log.
+//!
+//! That entry tells all members the user and the hash of the secret. So a token is valid on each
+//! member, and no disk contains one. The members keep tokens in memory only. After a restart or the
+//! installation of a snapshot, a member answers `invalid auth token`, and clients log in again.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use kv_statemachine::auth::{AuthError, Caller};
+use kv_statemachine::{Operation, Response};
+use raft_core::Index;
+
+use super::{Client, Identity};
+use crate::error::Error;
+
+/// The maximum number of tokens. Each takes about 200 bytes.
+const MAX_TOKENS: usize = 200_000;
+
+/// The tokens that this member knows.
+pub struct SimpleTokens {
+    ttl: Duration,
+    /// `None` until [`SimpleTokens::start`].
+    known: Mutex<Option<Known>>,
+}
+
+struct Known {
+    tokens: BTreeMap<Index, Token>,
+    /// When the expired tokens were last removed.
+    cleaned: Instant,
+}
+
+struct Token {
+    caller: Caller,
+    hash: Vec<u8>,
+    used: Instant,
+}
+
+impl SimpleTokens {
+    pub fn new(ttl: Duration) -> SimpleTokens {
+        SimpleTokens { ttl, known: Mutex::new(None) }
+    }
+
+    /// Accepts logins from now on. To be called when the node has caught up after its start. Until
+    /// then it applies old entries again, whose tokens may have expired long ago.
+    pub fn start(&self) {
+        self.lock()
+            .get_or_insert_with(|| Known { tokens: BTreeMap::new(), cleaned: Instant::now() });
+    }
+
+    /// Adds the token of a login that is applied.
+    pub fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
+        let Some(Known { tokens, cleaned }) = &mut *self.lock() else { return };
+        let now = Instant::now();
+        if now - *cleaned > self.ttl {
+            tokens.retain(|_, token| now - token.used <= self.ttl);
+            *cleaned = now;
+        }
+        if tokens.len() == MAX_TOKENS {
+            make_room(tokens);
+        }
+        tokens.insert(index, Token { caller: caller.clone(), hash: hash.to_vec(), used: now });
+    }
+
+    /// Finds a token, and begins its TTL again.
+    fn find(&self, index: Index, secret: &str, now: Instant) -> Option<Caller> {
+        let hash = hash(secret);
+        let mut known = self.lock();
+        let token = known.as_mut()?.tokens.get_mut(&index)?;
+        (token.hash == hash && now - token.used <= self.ttl).then(|| {
+            token.used = now;
+            token.caller.clone()
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Known>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Client {
+    /// Makes a token for a caller whose password was checked.
+    pub async fn issue_simple_token(&self, caller: Caller) -> Result<String, Error> {
+        // The check of the password has made the node catch up.
+        self.inner.auth.tokens.start();
+        let mut random = [0; 16];
+        getrandom::fill(&mut random).map_err(|error| Error::Storage(error.to_string()))?;
+        let secret = format!("{:032x}", u128::from_be_bytes(random));
+        let login = Operation::Login { token_hash: hash(&secret).into() };
+        match self.with_identity(Identity::of(caller)).write(login).await? {
+            Response::Login(index) => Ok(format!("{secret}.{}", index.0)),
+            _ => unreachable!("the response to a login is a login response"),
+        }
+    }
+
+    /// The caller for whom a token was made.
+    pub async fn verify_simple_token(&self, token: &str) -> Result<Caller, Error> {
+        let (secret, index) = token.split_once('.').ok_or(AuthError::InvalidToken)?;
+        let index = Index(index.parse().map_err(|_| AuthError::InvalidToken)?);
+        if index > self.inner.reader.view().applied().index {
+            self.catch_up().await?;
+        }
+        let caller = self.inner.auth.tokens.find(index, secret, Instant::now());
+        let is_valid = |caller: &Caller| self.inner.reader.view().auth().user_of(caller).is_ok();
+        Ok(caller.filter(is_valid).ok_or(AuthError::InvalidToken)?)
+    }
+}
+
+/// Removes the older half of the tokens of the user who has the most.
+fn make_room(tokens: &mut BTreeMap<Index, Token>) {
+    let mut by_user = BTreeMap::<_, Vec<Index>>::new();
+    for (index, token) in &*tokens {
+        by_user.entry(token.caller.name()).or_default().push(*index);
+    }
+    let most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();
+    for index in &most[..most.len().div_ceil(2)] {
+        tokens.remove(index);
+    }
+}
+
+fn hash(secret: &str) -> Vec<u8> {
+    digest(&SHA256, secret.as_bytes()).as_ref().to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_logins_of_one_user_end_no_token_of_another() {
+        let tokens = SimpleTokens::new(Duration::MAX);
+        let user = |name: &str| Caller::User { name: name.to_owned(), auth_revision: None };
+        tokens.start();
+        tokens.add(Index(0), &user("quiet"), &hash("a"));
+        (1..=MAX_TOKENS as u64).for_each(|index| tokens.add(Index(index), &user("busy"), &[]));
+        assert_eq!(tokens.find(Index(0), "a", Instant::now()), Some(user("quiet")));
+        assert!(tokens.lock().as_ref().unwrap().tokens.len() < MAX_TOKENS);
+    }
+
+    #[test]
+    fn a_token_is_valid_while_it_is_used() {
+        let tokens = SimpleTokens::new(Duration::from_secs(300));
+        tokens.add(Index(1), &Caller::Anonymous, &hash("old"));
+        tokens.start();
+        tokens.add(Index(2), &Caller::Anonymous, &hash("new"));
+        let began = Instant::now();
+        let is_valid = |index, secret, seconds| {
+            tokens.find(Index(index), secret, began + Duration::from_secs(seconds)).is_some()
+        };
+        assert!(!is_valid(1, "old", 0), "its entry was applied again at a start");
+        assert!(is_valid(2, "new", 200) && is_valid(2, "new", 400));
+        assert!(!is_valid(2, "wrong", 600));
+        assert!(!is_valid(2, "new", 701));
+    }
+}

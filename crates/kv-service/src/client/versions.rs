@@ -1,0 +1,59 @@
+//! Format versions: which commands a cluster may use while its members run different releases.
+//!
+//! ```text
+//!   member   5        4        5      each member tells its own in the handshake
+//!   cluster  ╰─────── 4 ───────╯      the lowest; newer commands are rejected
+//!   data              3               the newest of all commands that were applied
+//! ```
+//!
+//! An upgrade writes nothing. The version of the data rises only when a newer command is used for
+//! the first time, so until then each member can go back to the older release (docs/upgrades.md,
+//! ADR 22).
+
+use kv_statemachine::Operation;
+use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
+
+use super::Client;
+use crate::error::Error;
+
+/// The format versions that a node knows of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormatVersions {
+    /// The newest version that this member knows.
+    pub member: u32,
+    /// The newest version that may be used: the one that all members know and allow, or that of the data.
+    pub cluster: u32,
+    /// The newest version that was used. A release must know it to run as a member.
+    pub data: u32,
+}
+
+impl Client {
+    /// The format versions of this member, of the cluster and of the data.
+    ///
+    /// # Errors
+    ///
+    /// If the disk cannot be read.
+    pub fn format_versions(&self) -> Result<FormatVersions, Error> {
+        let data = self.inner.reader.view().format_version();
+        let data = data.map_err(|error| Error::Storage(error.to_string()))?;
+        let allowed = self.inner.handle.peer_options.format_version;
+        let transport = self.inner.handle.transport.upgrade();
+        // A member that is not connected may come back as the oldest release that can connect.
+        let version_of = |id| transport.as_ref()?.format_version(id);
+        let members = self.inner.replica.status().membership.members;
+        let others = members.into_keys().filter(|id| *id != self.inner.handle.member);
+        let known = others.map(|id| version_of(id).unwrap_or(PROTOCOL_VERSION));
+        let cluster = known.fold(allowed, u32::min).max(data);
+        Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
+    }
+
+    /// Rejects a command that some member could not apply.
+    pub(crate) fn check_format_version(&self, operation: &Operation) -> Result<(), Error> {
+        let needed = operation.format_version();
+        // Most commands are older than all releases that can connect.
+        if needed >= PROTOCOL_VERSION && needed > self.format_versions()?.cluster {
+            return Err(Error::NeedsUpgrade { format_version: needed });
+        }
+        Ok(())
+    }
+}

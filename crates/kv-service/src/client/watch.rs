@@ -1,0 +1,304 @@
+//! Watches on a node.
+//!
+//! One thread gives new changes to all watchers. The streams of watchers read older changes
+//! themselves, on the threads for slow reads. See [`kv_statemachine::watch`].
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{thread, vec};
+
+use futures_core::Stream;
+use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
+use kv_statemachine::watch::{Event, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
+use kv_statemachine::{KvError, KvReader};
+use tokio::runtime::Handle;
+use tokio::sync::futures::OwnedNotified;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Client;
+use crate::error::Error;
+
+/// How many streams read older changes at a time. Other reads need threads too.
+pub(crate) const HISTORY_READERS: usize = 4;
+
+/// If the watch thread finds at least this many new revisions at once, the store is busy.
+const BUSY_REVISIONS: i64 = 8;
+/// Then the thread pauses for this time, so that more events share one read and one message.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
+
+/// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
+///
+/// It returns each change once, in order. It continues until the node stops, the changes that it
+/// needs are compacted, or its user loses the permission; then it returns the error, and ends. A
+/// watch that is read slowly delays nothing else. If it needs older changes, it reads them from the
+/// store.
+///
+/// To continue on another node, first read all events of the last revision here, since one revision
+/// can have several. Then start there at the revision after it.
+pub struct Watch {
+    stream: NodeWatchStream,
+    events: vec::IntoIter<Event>,
+    has_ended: bool,
+}
+
+impl Client {
+    /// Watches keys: returns their changes from now on, or from
+    /// [`WatchRequest::start_revision`] on.
+    ///
+    /// ```no_run
+    /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+    /// let mut watch = client.watch(kv_statemachine::KeyRange::prefix("jobs/"))?;
+    /// while let Some(event) = watch.next().await {
+    ///     println!("{:?}", event?.kv);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// If the range is empty or not permitted, the revision is negative, or there are too many
+    /// watches.
+    pub fn watch(&self, request: impl Into<WatchRequest>) -> Result<Watch, Error> {
+        let mut stream = self.watch_stream();
+        stream.add(0, request.into())?;
+        Ok(Watch { stream, events: Vec::new().into_iter(), has_ended: false })
+    }
+
+    /// A stream without watchers.
+    pub fn watch_stream(&self) -> NodeWatchStream {
+        NodeWatchStream {
+            watchers: WatchStream::new(self.inner.reader.clone()),
+            reading: None,
+            auth_changed: self.auth_changed(),
+            checked: self.auth_status(),
+            denied: Vec::new(),
+            stopping: Box::pin(self.inner.stopping.clone().cancelled_owned()),
+            client: self.clone(),
+        }
+    }
+
+    fn auth_changed(&self) -> Pin<Box<OwnedNotified>> {
+        Box::pin(Arc::clone(&self.inner.auth.changed).notified_owned())
+    }
+}
+
+impl Watch {
+    /// The next event. `None` after an error. This can be cancelled without loss.
+    pub async fn next(&mut self) -> Option<Result<Event, Error>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Event, Error>;
+
+    fn poll_next(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Event, Error>>> {
+        while !self.has_ended {
+            if let Some(event) = self.events.next() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            let error = match ready!(self.stream.poll(context)) {
+                Ok(StreamItem::Update(WatchUpdate::Events { events, .. })) => {
+                    self.events = events.into_iter();
+                    continue;
+                }
+                Ok(StreamItem::Update(WatchUpdate::Progress { .. })) => continue,
+                Ok(StreamItem::Update(WatchUpdate::Compacted { .. })) => KvError::Compacted.into(),
+                Ok(StreamItem::Denied { .. }) => AuthError::PermissionDenied.into(),
+                Err(error) => error,
+            };
+            self.has_ended = true;
+            return Poll::Ready(Some(Err(error)));
+        }
+        Poll::Ready(None)
+    }
+}
+
+/// A [`WatchStream`] that reads older changes when it needs them, and checks permissions.
+pub struct NodeWatchStream {
+    /// The watchers. Add them through [`NodeWatchStream::add`], which checks permissions.
+    pub watchers: WatchStream,
+    /// The task that reads older changes, while there is one.
+    reading: Option<AbortOnDropHandle<Result<(), Error>>>,
+    /// Ready when the node stops.
+    stopping: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Ready when users or roles have changed.
+    auth_changed: Pin<Box<OwnedNotified>>,
+    /// The status of authentication at which all watchers were last checked.
+    checked: AuthStatus,
+    /// The watchers that have lost their permission, until that is returned.
+    denied: Vec<i64>,
+    client: Client,
+}
+
+/// What a [`NodeWatchStream`] returns.
+pub enum StreamItem {
+    /// Events, progress or a compaction.
+    Update(WatchUpdate),
+    /// The watcher has ended, because its user may no longer read its keys.
+    Denied {
+        /// The id of the watcher.
+        watcher: i64,
+    },
+}
+
+impl NodeWatchStream {
+    /// As [`WatchStream::add`], if the client may read the keys.
+    pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
+        let need = Need::Keys(Access::Read, request.range.clone());
+        self.client.authorize_on(&self.client.inner.reader.view(), &[need])?;
+        Ok(self.watchers.add(id, request)?)
+    }
+
+    /// The next item.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stopped`], an [`AuthError`] if the client must log in again, or if the disk fails.
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<StreamItem, Error>> {
+        loop {
+            if let Some(watcher) = self.denied.pop() {
+                return Poll::Ready(Ok(StreamItem::Denied { watcher }));
+            }
+            let update = self.poll_update(context)?;
+            while update.is_pending() && self.auth_changed.as_mut().poll(context).is_ready() {
+                self.auth_changed = self.client.auth_changed();
+            }
+            // This comes after the update was taken, so it sees each withdrawal of a permission
+            // that is before the update's events in the log.
+            self.end_denied_watchers()?;
+            match update {
+                Poll::Ready(
+                    WatchUpdate::Events { watcher, .. }
+                    | WatchUpdate::Progress { watcher: Some(watcher), .. },
+                ) if self.denied.contains(&watcher) => {}
+                Poll::Pending if !self.denied.is_empty() => {}
+                update => return update.map(|update| Ok(StreamItem::Update(update))),
+            }
+        }
+    }
+
+    /// Checks all watchers again, if users or roles have changed.
+    fn end_denied_watchers(&mut self) -> Result<(), Error> {
+        if self.client.auth_status() == self.checked {
+            return Ok(());
+        }
+        let view = self.client.inner.reader.view();
+        for (watcher, range) in self.watchers.ranges() {
+            let needs = [Need::Keys(Access::Read, range.clone())];
+            let Err(error) = view.authorize(&self.client.identity.caller, &needs) else { continue };
+            match self.client.recorded(&needs, "", Err(error.into())) {
+                Err(error) if error.auth() == Some(AuthError::PermissionDenied) => {
+                    self.denied.push(watcher)
+                }
+                ended => return ended,
+            }
+        }
+        for watcher in &self.denied {
+            self.watchers.remove(*watcher);
+        }
+        self.checked = view.auth().status();
+        Ok(())
+    }
+
+    fn poll_update(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchUpdate, Error>> {
+        if self.stopping.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(Error::Stopped));
+        }
+        loop {
+            if let Poll::Ready(update) = self.watchers.poll(context) {
+                return Poll::Ready(Ok(update));
+            }
+            if self.reading.is_none()
+                && let Some(history) = self.watchers.history()
+            {
+                let reading = read_history(self.client.clone(), history);
+                let reading = self.client.inner.runtime.spawn(reading);
+                self.reading = Some(AbortOnDropHandle::new(reading));
+            }
+            let Some(reading) = &mut self.reading else { return Poll::Pending };
+            let read = ready!(Pin::new(reading).poll(context)).unwrap_or(Err(Error::Stopped));
+            self.reading = None;
+            read?;
+        }
+    }
+}
+
+async fn read_history(client: Client, history: HistoryReader) -> Result<(), Error> {
+    let permit = Arc::clone(&client.inner.permits.history).acquire_owned().await;
+    let permit = permit.map_err(|_closed| Error::Stopped)?;
+    let reading = client.inner.read_threads.spawn_blocking(move || {
+        let read = history.run();
+        drop(permit);
+        read.map_err(|error| Error::Storage(error.to_string()))
+    });
+    reading.await.unwrap_or(Err(Error::Stopped))
+}
+
+/// Gives new changes to the watchers of a store, on its own thread, until the token is cancelled or
+/// `ended` is ready. Then all watches end. The store's watch hub has the list of watchers, and
+/// wakes the thread when there are new changes.
+pub(crate) fn distribute_changes(
+    reader: KvReader,
+    stopping: CancellationToken,
+    ended: impl Future<Output = ()> + Send + 'static,
+    runtime: &Handle,
+    threads: &Handle,
+) {
+    let end = EndDistribution { reader: reader.clone(), stopping: stopping.clone() };
+    runtime.spawn(async move {
+        // If the runtime ends first, this task is dropped, and `end` with it.
+        let end = end;
+        let ended = pin!(ended);
+        tokio::select! {
+            () = ended => {}
+            () = end.stopping.cancelled() => {}
+        }
+    });
+    threads.spawn_blocking(move || {
+        let own = thread::current();
+        let hub = reader.watch_hub();
+        hub.set_wake(move || own.unpark());
+        let mut revision = reader.view().revision();
+        while !stopping.is_cancelled() {
+            let view = reader.view();
+            let distributed = hub.distribute(&view);
+            let is_busy = view.revision() - revision >= BUSY_REVISIONS;
+            revision = view.revision();
+            // The view must be gone before the thread waits, since it keeps old data on the disk.
+            drop(view);
+            match distributed {
+                // There are more changes.
+                Ok(true) => {}
+                Ok(false) if is_busy => thread::sleep(BUSY_PAUSE),
+                Ok(false) => thread::park(),
+                Err(error) => {
+                    tracing::error!(%error, "watches have ended: the state cannot be read");
+                    stopping.cancel();
+                }
+            }
+        }
+        hub.end();
+    });
+}
+
+/// Ends all watches and their thread when it is dropped.
+struct EndDistribution {
+    reader: KvReader,
+    stopping: CancellationToken,
+}
+
+impl Drop for EndDistribution {
+    fn drop(&mut self) {
+        self.stopping.cancel();
+        self.reader.watch_hub().wake();
+    }
+}

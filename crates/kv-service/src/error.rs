@@ -1,0 +1,152 @@
+//! The errors of a [`Client`](crate::Client).
+
+use kv_statemachine::auth::AuthError;
+use kv_statemachine::{KvError, ReadError};
+use raft_net::ChangeRejection;
+
+use raft_driver::request::{NotDone, RequestError, Unknown};
+use raft_replica::{CallError, lacks_leader};
+
+/// Why a request failed. The messages are those of etcd where etcd has one, because clients match
+/// on them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The request is invalid, now and on every node.
+    #[error(transparent)]
+    Request(#[from] KvError),
+    /// The request exceeds the size limit.
+    #[error("etcdserver: request is too large")]
+    TooLarge,
+    /// The deletion or transaction was executed, but the data that it should return exceeds the
+    /// limit of an answer.
+    #[error(
+        "the write is done, in revision {revision}, but what it reads is too large for an answer: \
+         read it by itself"
+    )]
+    ResponseTooLarge {
+        /// The revision of the store after the write.
+        revision: i64,
+    },
+    /// The node is at its limit of requests. Nothing was done; retry later.
+    #[error("etcdserver: too many requests")]
+    TooManyRequests,
+    /// There is no leader. Nothing was done.
+    #[error("etcdserver: no leader")]
+    NoLeader,
+    /// The leader changed during the request. A write may have been executed.
+    #[error("etcdserver: leader changed")]
+    LeaderChanged,
+    /// The request timed out. A write may have been executed.
+    #[error("etcdserver: request timed out")]
+    TimedOut,
+    /// The lease ended while its key waited for a lock. The message is that of etcd's Go client.
+    #[error("mutex: session is expired")]
+    LockLost,
+    /// The leadership after an election is lost, so nothing was written. The message is that of
+    /// etcd's Go client.
+    #[error("election: not leader")]
+    NotElected,
+    /// The node is stopping. A write may have been executed.
+    #[error("etcdserver: server stopped")]
+    Stopped,
+    /// The membership change was rejected. Nothing was done.
+    #[error("etcdserver: {}", etcd_message(*.0))]
+    Members(ChangeRejection),
+    /// The membership change may have been made, or may still be. Check the list of members before
+    /// a retry.
+    #[error("etcdserver: request timed out")]
+    ChangeUnknown,
+    /// Only the leader can do this. Nothing was done.
+    #[error("etcdserver: not leader")]
+    NotLeader,
+    /// The node that should become the leader is not a voter. Nothing was done.
+    #[error("etcdserver: bad leader transferee")]
+    BadTransferee,
+    /// The new leader did not take over in time. It may still do so.
+    #[error("etcdserver: request timed out, leader transfer took too long")]
+    TransferTimedOut,
+    /// Defragmentation needs free disk space for a while, and there is too little.
+    #[error("the disk has too little free space for a merge; free some space first")]
+    NoSpaceToReclaim,
+    /// Not all members know this kind of request yet. Nothing was done.
+    #[error(
+        "this request needs format version {format_version}: all members must run a release that \
+         knows it, with no lower --max-format-version"
+    )]
+    NeedsUpgrade {
+        /// The format version of the request.
+        format_version: u32,
+    },
+    /// A read from the disk failed.
+    #[error("{0}")]
+    Storage(String),
+}
+
+impl Error {
+    /// The reason, if the caller or a change of users was rejected.
+    pub fn auth(&self) -> Option<AuthError> {
+        match self {
+            Error::Request(KvError::Auth(error)) => Some(*error),
+            _ => None,
+        }
+    }
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Error {
+        Error::Request(error.into())
+    }
+}
+
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Error {
+        match error {
+            ReadError::Request(error) => Error::Request(error),
+            ReadError::NotReadOnly | ReadError::Storage(_) => Error::Storage(error.to_string()),
+            // Nobody waits for the answer, except when the node stops.
+            ReadError::Cancelled => Error::Stopped,
+        }
+    }
+}
+
+impl From<CallError> for Error {
+    /// A request without a leader was retried until its timeout, so this is a timeout.
+    fn from(error: CallError) -> Error {
+        let error = match error {
+            error if lacks_leader(error) => return Error::TimedOut,
+            CallError::TooMany(_) => return Error::TooManyRequests,
+            CallError::Request(error) => error,
+        };
+        match error {
+            RequestError::NotDone(NotDone::Rejected(_)) => Error::TooManyRequests,
+            RequestError::NotDone(NotDone::TooLarge) => Error::TooLarge,
+            RequestError::NotDone(NotDone::NoLeader | NotDone::Replaced | NotDone::TimedOut)
+            | RequestError::Unknown(Unknown::TimedOut | Unknown::SnapshotInstalled) => {
+                Error::TimedOut
+            }
+            RequestError::NotDone(NotDone::Stopping) | RequestError::Unknown(Unknown::Stopping) => {
+                Error::Stopped
+            }
+        }
+    }
+}
+
+/// etcd's message for a rejected membership change. Clients match on it.
+fn etcd_message(rejection: ChangeRejection) -> &'static str {
+    match rejection {
+        ChangeRejection::BadUrls => "given member URLs are invalid",
+        ChangeRejection::PeerUrlExists => "Peer URLs already exists",
+        ChangeRejection::MemberExists => "member ID already exist",
+        ChangeRejection::MemberNotFound => "member not found",
+        ChangeRejection::NotLearner => "can only promote a learner member",
+        ChangeRejection::LearnerNotReady => {
+            "can only promote a learner member which is in sync with leader"
+        }
+        ChangeRejection::TooManyLearners => "too many learner members in cluster",
+        ChangeRejection::NotEnoughStarted => {
+            "re-configuration failed due to not enough started members"
+        }
+        ChangeRejection::LastVoter => "the only member with a vote cannot be removed",
+        ChangeRejection::Unhealthy => "unhealthy cluster",
+    }
+}

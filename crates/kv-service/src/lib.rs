@@ -1,0 +1,42 @@
+//! The key-value store as a running service: [`kv_statemachine`] on a [`raft_replica`] node.
+//!
+//! A [`Client`] reads, writes and watches keys, and manages leases, locks, users, members and
+//! backups, within the process. The gRPC API is built on the same client. To embed a store, start
+//! with the crate `balsa-node`, which opens the disks and returns a `Client`.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `service` | start and stop |
+//! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
+//! | `background` | automatic compaction, corruption checks, the disk space monitor |
+//! | `space` | the disk reserve, and the limiter that rejects puts before the disk is full |
+//! | `calls`, `peer_service` | calls between members: lease renewals, hashes and status |
+//!
+//! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local to
+//! a member: clocks, threads, retries and limits.
+
+mod background;
+mod calls;
+mod client;
+mod error;
+mod peer_service;
+mod service;
+mod space;
+
+pub use background::corruption::{CorruptionChecks, Inconsistent, find_inconsistency};
+pub use client::{
+    AuthSettings, Backup, Client, ClientLimits, Consistency, ElectionObserver, FormatVersions,
+    Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, NodeStatus, Watch,
+};
+pub use error::Error;
+pub use service::{KvService, KvSettings};
+pub use space::Disk;
+
+/// What a server needs beyond the ordinary calls of a [`Client`]: acting for a remote caller,
+/// splitting a request into steps to limit large ones, and many watchers on one stream.
+pub mod server {
+    pub use crate::client::{
+        Auditor, Identity, LockKey, NodeWatchStream, Permit, PreparedOperation, PreparedRange,
+        ReadSize, StreamItem, keys_below, network,
+    };
+}

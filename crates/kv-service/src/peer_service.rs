@@ -1,0 +1,56 @@
+//! Serves the [calls](crate::calls) of other members on the peer port.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use raft_net::grpc::{ApplicationError, ApplicationFuture, ApplicationService};
+
+use crate::background::corruption;
+use crate::calls::{METHODS, Request, Response};
+use crate::client::{Client, Inner};
+
+/// The reference is weak, so that an open connection does not keep the store open.
+pub struct PeerService(Weak<Inner>);
+
+impl PeerService {
+    pub fn new(client: &Client) -> PeerService {
+        PeerService(Arc::downgrade(&client.inner))
+    }
+}
+
+impl ApplicationService for PeerService {
+    fn methods(&self) -> &[&str] {
+        METHODS
+    }
+
+    fn call(&self, method: &str, request: Bytes) -> ApplicationFuture {
+        let (client, request) =
+            (self.0.upgrade().map(Client::of_node), Request::decode(method, request));
+        Box::pin(async move {
+            let client = client.ok_or_else(|| unavailable("it has stopped"))?;
+            Ok(handle(&client, request?).await?.encode())
+        })
+    }
+}
+
+async fn handle(client: &Client, request: Request) -> Result<Response, ApplicationError> {
+    Ok(match request {
+        Request::Leases(requests) => {
+            Response::Leases(client.inner.handle_lease_requests(&requests).await)
+        }
+        Request::Hash(request) => {
+            let hash = corruption::hash(client, request).await.map_err(unavailable)?;
+            Response::Hash { sender: client.inner.handle.member, hash }
+        }
+        Request::Status => {
+            let encode = client.inner.encode_status.get();
+            Response::Status(encode.ok_or_else(|| unavailable("it does not serve clients"))?(
+                client,
+            ))
+        }
+    })
+}
+
+fn unavailable(why: impl ToString) -> ApplicationError {
+    ApplicationError::Unavailable(why.to_string())
+}

@@ -1,0 +1,169 @@
+//! Starts the key-value store on a node whose log and state are open, and stops it.
+
+use std::sync::Arc;
+
+use kv_statemachine::background::AutoCompaction;
+use kv_statemachine::{KvStateMachine, MemberAttributes, Reply};
+use raft_replica::{Ending, Opened, RunningNode, StartError, StartReport, Started};
+use raft_storage::StateStore;
+
+use crate::background::corruption::CorruptionChecks;
+use crate::background::space::SpaceMonitor;
+use crate::background::{compact_automatically, publish};
+use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
+use crate::peer_service::PeerService;
+use crate::space::Disk;
+
+/// The settings of the key-value store.
+#[derive(Clone, Debug, Default)]
+pub struct KvSettings {
+    /// The URLs at which clients reach this node, for the list of members.
+    pub client_urls: Vec<String>,
+    /// The limits of requests.
+    pub limits: ClientLimits,
+    /// The maximum size of the state, in bytes; `None` for no limit.
+    pub quota: Option<u64>,
+    /// How much history is kept; `None` for all of it.
+    pub auto_compaction: Option<AutoCompaction>,
+    /// Passwords and tokens.
+    pub auth: AuthSettings,
+    /// When the members compare their data.
+    pub corruption_checks: CorruptionChecks,
+}
+
+/// A running key-value store with its background jobs. Dropping it ends it immediately, as in a
+/// crash.
+pub struct KvService {
+    client: Client,
+    node: RunningNode<Reply>,
+}
+
+impl KvService {
+    /// Starts the store. `machine` must have been opened on `store`. Without a `disk`, the free space
+    /// is not monitored.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`].
+    pub async fn start(
+        mut opened: Opened,
+        machine: KvStateMachine,
+        store: Arc<dyn StateStore>,
+        disk: Option<Disk>,
+        settings: KvSettings,
+    ) -> Result<KvService, StartError> {
+        let KvSettings { client_urls, limits, quota, auto_compaction, auth, corruption_checks } =
+            settings;
+        opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
+        let (name, election_timeout) =
+            (opened.settings.name.clone(), opened.settings.election_timeout);
+        let reader = machine.reader();
+        let (mut revision, mut keys) = (0, 0);
+        let member_names = || {
+            let view = reader.view();
+            (revision, keys) = (view.revision(), view.key_count());
+            Ok(view
+                .member_attributes()?
+                .into_iter()
+                .map(|(id, member)| (id, member.name))
+                .collect())
+        };
+        let records = Arc::new(PublishedMembers(reader.clone()));
+        let started = opened.run(machine, records, member_names).await?;
+        log_start(&started, &client_urls, revision, keys);
+
+        let settings = ClientSettings { limits, quota, auth, election_timeout };
+        let (client, lease_queue) = Client::new(&started.node, reader, store, settings);
+        let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
+
+        client.start_tasks(&node, lease_queue);
+        corruption_checks.run(&client);
+        let runtime = node.runtime.handle();
+        runtime.spawn(publish(client.clone(), MemberAttributes { name, client_urls }));
+        if let Some(setting) = auto_compaction {
+            runtime.spawn(compact_automatically(client.clone(), setting));
+        }
+        runtime.spawn(SpaceMonitor::new(client.clone(), Arc::clone(&node.observer), disk).run());
+        Ok(KvService { client, node })
+    }
+
+    /// A client that may do everything, even while authentication is enabled.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Waits until the node has ended, for any reason.
+    pub async fn wait(&self) -> Ending {
+        self.node.replica.wait().await
+    }
+
+    /// Ends all watches, then stops as [`RunningNode::stop`] does, and waits for the threads.
+    pub async fn stop(self) -> Ending {
+        self.client.inner.stopping.cancel();
+        let ending = self.node.stop().await;
+        self.close().await;
+        ending
+    }
+
+    /// Like [`KvService::stop`], but without a leader transfer.
+    pub async fn end(self) -> Ending {
+        self.client.inner.stopping.cancel();
+        let ending = self.node.end().await;
+        self.close().await;
+        ending
+    }
+
+    async fn close(self) {
+        let KvService { client, node } = self;
+        drop(client);
+        node.close().await;
+    }
+}
+
+fn log_start(started: &Started<Reply>, client_urls: &[String], revision: i64, keys: u64) {
+    let (settings, node) = (started.settings(), &started.node.handle);
+    let StartReport { peer_urls, listens_for_peers, applied, found } = &started.report;
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        format_version = raft_net::FORMAT_VERSION,
+        max_format_version = settings.peer_options.format_version,
+        name = settings.name,
+        member = format!("{:x}", node.member),
+        cluster = format!("{:x}", node.cluster),
+        peer_urls,
+        listens_for_peers,
+        client_urls = client_urls.join(","),
+        data_dir = %settings.data_dir.display(),
+        log_first = found.base.index.0 + 1,
+        log_last = found.last.index.0,
+        log_last_term = found.last.term.0,
+        term = found.term.0,
+        applied = applied.0,
+        revision,
+        keys,
+        cut_off_bytes = found.cut_off_bytes,
+        finished_install = found.finished_install,
+        "node opened"
+    );
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use raft_storage::memory::{MemoryDisk, MemoryState};
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// Starts a cluster of one node, with its state in memory.
+    pub async fn single_node() -> (KvService, TempDir) {
+        let directory = tempfile::tempdir().expect("create a temp dir");
+        let builder = raft_replica::Builder::new().data_dir(directory.path());
+        let opened = builder.open().await.expect("open the log");
+        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));
+        let machine = KvStateMachine::open(Arc::clone(&store), opened.bootstrap());
+        let machine = machine.expect("open the state machine");
+        let service = KvService::start(opened, machine, store, None, KvSettings::default()).await;
+        (service.expect("start the service"), directory)
+    }
+}

@@ -1,0 +1,210 @@
+//! Rejects writes for which there is not enough disk space.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use kv_statemachine::KvError;
+use tokio::sync::{Notify, watch};
+
+use super::disk::SpaceReport;
+
+/// The atomics below have this value if a number is unknown or not limited.
+const UNKNOWN: u64 = u64::MAX;
+
+/// Checks each put against the result of the last space check, which the
+/// space monitor stores here. This costs two atomic operations.
+#[derive(Debug)]
+pub struct SpaceLimiter {
+    rejects_puts: AtomicBool,
+    /// How many more bytes may be put before the next check.
+    puttable: AtomicU64,
+    /// How many more bytes may be deleted before the next check.
+    deletable: AtomicU64,
+    /// The largest put that was rejected since the last check because `puttable` was too small.
+    rejected: AtomicU64,
+    /// The free space on the disk at the last check, in bytes.
+    free: AtomicU64,
+    /// How many of these bytes the store may use while it merges files of the state.
+    free_for_compactions: AtomicU64,
+    /// Whether this node needs a snapshot that does not fit on the disk.
+    lacks_space_for_snapshot: AtomicBool,
+    /// Wakes the monitor for a check before its pause ends.
+    request: Notify,
+    /// How many checks have begun.
+    begun: AtomicU64,
+    /// The number of the last check whose result is stored here.
+    finished: watch::Sender<u64>,
+}
+
+impl SpaceLimiter {
+    /// Rejects nothing until the first check is finished.
+    pub fn new() -> SpaceLimiter {
+        SpaceLimiter {
+            rejects_puts: AtomicBool::new(false),
+            puttable: AtomicU64::new(UNKNOWN),
+            deletable: AtomicU64::new(UNKNOWN),
+            rejected: AtomicU64::new(0),
+            free: AtomicU64::new(UNKNOWN),
+            free_for_compactions: AtomicU64::new(UNKNOWN),
+            lacks_space_for_snapshot: AtomicBool::new(false),
+            request: Notify::new(),
+            begun: AtomicU64::new(0),
+            finished: watch::Sender::new(0),
+        }
+    }
+
+    /// Admits a put of this size. An operation that puts nothing has size 0.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::NoSpace`].
+    pub fn admit_put(&self, bytes: u64) -> Result<(), KvError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        if self.rejects_puts.load(Ordering::Relaxed) {
+            return Err(KvError::NoSpace);
+        }
+        if !take(&self.puttable, bytes) {
+            self.rejected.fetch_max(bytes, Ordering::Relaxed);
+            self.request.notify_one();
+            return Err(KvError::NoSpace);
+        }
+        Ok(())
+    }
+
+    /// Whether deletions must be measured and admitted. Usually there is enough space for any.
+    pub fn limits_deletions(&self) -> bool {
+        self.deletable.load(Ordering::Relaxed) != UNKNOWN
+    }
+
+    /// Admits a deletion of this size.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::TooLarge`]; a smaller deletion may be admitted.
+    pub fn admit_deletion(&self, bytes: u64) -> Result<(), KvError> {
+        if !take(&self.deletable, bytes) {
+            self.request.notify_one();
+            return Err(KvError::TooLarge);
+        }
+        Ok(())
+    }
+
+    /// Runs a check and waits until its result is stored here.
+    pub async fn check_now(&self) {
+        // A check in progress may have read the disk before this call.
+        let next = self.begun.load(Ordering::Relaxed) + 1;
+        self.request.notify_one();
+        let mut finished = self.finished.subscribe();
+        finished.wait_for(|number| *number >= next).await.expect("this owns the sender");
+    }
+
+    /// The free space on the disk at the last check, in bytes; `None` if unknown.
+    pub fn free_bytes(&self) -> Option<u64> {
+        Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != UNKNOWN)
+    }
+
+    /// How many bytes merges could use at the last check.
+    pub fn free_for_compactions(&self) -> u64 {
+        self.free_for_compactions.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node needs a snapshot that does not fit on the disk.
+    pub fn lacks_space_for_snapshot(&self) -> bool {
+        self.lacks_space_for_snapshot.load(Ordering::Relaxed)
+    }
+
+    /// Sets what [`SpaceLimiter::lacks_space_for_snapshot`] returns.
+    pub fn set_lacks_space_for_snapshot(&self, lacks_it: bool) {
+        self.lacks_space_for_snapshot.store(lacks_it, Ordering::Relaxed);
+    }
+
+    /// Marks the beginning of a check.
+    pub fn begin_check(&self) {
+        self.begun.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Stores the result of the check that began last. `puttable` may be [`u64::MAX`] for no
+    /// limit.
+    pub fn finish_check(&self, rejects_puts: bool, puttable: u64, disk: &SpaceReport) {
+        let free = disk.disk_space.map_or(UNKNOWN, |disk_space| disk_space.free_bytes);
+        self.free.store(free, Ordering::Relaxed);
+        self.free_for_compactions.store(disk.free_for_compactions(), Ordering::Relaxed);
+        self.puttable.store(puttable, Ordering::Relaxed);
+        self.deletable.store(disk.free_for_deletions().unwrap_or(UNKNOWN), Ordering::Relaxed);
+        self.rejects_puts.store(rejects_puts, Ordering::Relaxed);
+        self.finished.send_replace(self.begun.load(Ordering::Relaxed));
+    }
+
+    /// Releases all callers of [`SpaceLimiter::check_now`]: there are no more checks.
+    pub fn end_checks(&self) {
+        self.finished.send_replace(u64::MAX);
+    }
+
+    /// Waits until a check is wanted before the monitor's pause ends.
+    pub async fn check_requested(&self) {
+        self.request.notified().await;
+    }
+
+    /// The size of the largest put that was rejected since the last call because too little was
+    /// left; 0 if none was.
+    pub fn take_rejected(&self) -> u64 {
+        self.rejected.swap(0, Ordering::Relaxed)
+    }
+}
+
+/// Subtracts the bytes if that many are left.
+fn take(left: &AtomicU64, bytes: u64) -> bool {
+    let take = |left: u64| match left {
+        UNKNOWN => Some(left),
+        left => left.checked_sub(bytes),
+    };
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raft_storage::files::DiskSpace;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn check_now_does_not_return_for_a_check_in_progress() {
+        let limiter = Arc::new(SpaceLimiter::new());
+        limiter.begin_check();
+        let checking = tokio::spawn({
+            let limiter = Arc::clone(&limiter);
+            async move { limiter.check_now().await }
+        });
+        limiter.check_requested().await;
+        limiter.finish_check(false, UNKNOWN, &SpaceReport::default());
+        tokio::task::yield_now().await;
+        assert!(!checking.is_finished());
+        limiter.begin_check();
+        limiter.finish_check(false, UNKNOWN, &SpaceReport::default());
+        checking.await.expect("it does not panic");
+        limiter.end_checks();
+        limiter.check_now().await;
+    }
+
+    #[test]
+    fn admitted_puts_reduce_what_is_left() {
+        let limiter = SpaceLimiter::new();
+        assert_eq!(limiter.admit_put(u64::MAX), Ok(()), "there is no limit yet");
+        limiter.finish_check(false, 100, &SpaceReport::default());
+        assert_eq!(limiter.admit_put(60), Ok(()));
+        assert_eq!(limiter.take_rejected(), 0);
+        assert_eq!(limiter.admit_put(60), Err(KvError::NoSpace));
+        assert_eq!((limiter.take_rejected(), limiter.take_rejected()), (60, 0));
+        assert_eq!(limiter.admit_put(40), Ok(()), "a smaller one fits");
+        let disk_space = Some(DiskSpace { free_bytes: 7, total_bytes: 9 });
+        assert!(!limiter.limits_deletions());
+        limiter.finish_check(true, 100, &SpaceReport { disk_space, ..SpaceReport::default() });
+        assert_eq!(limiter.admit_put(1), Err(KvError::NoSpace));
+        assert_eq!(limiter.admit_put(0), Ok(()), "it puts nothing");
+        assert_eq!(limiter.take_rejected(), 0);
+        assert_eq!(limiter.free_bytes(), Some(7));
+    }
+}

@@ -1,0 +1,331 @@
+//! Configures a node, and wires its parts together.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kv_service::{
+    AuthSettings, ClientLimits, CorruptionChecks, Disk, Inconsistent, KvService, KvSettings,
+    find_inconsistency,
+};
+use kv_statemachine::KvStateMachine;
+use kv_statemachine::background::AutoCompaction;
+use raft_core::{Limits, SnapshotMeta};
+use raft_driver::DriverLimits;
+use raft_net::listener::Encryption;
+use raft_net::socket::ListenAddress;
+use raft_net::tls::Tls;
+use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
+use raft_replica::membership::ChangePolicy;
+use raft_replica::{Builder, Observer, SettingNames, Threads, TransportFactory};
+use raft_storage::memory::{MemoryDisk, MemoryState};
+use raft_storage::{LogStore, SnapshotStore, StateMachine, StateStore, StorageError};
+
+use crate::node::Node;
+
+/// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
+/// `etcd-cluster`. The stores, the transport and the observer can be replaced.
+///
+/// This wraps the [`Builder`] that works for any state machine. Error messages name the flags of the
+/// `balsa` binary; each flag has a method here.
+pub struct NodeBuilder {
+    pub(crate) replica: Builder,
+    kv: KvSettings,
+    etcd_data_dir: Option<PathBuf>,
+    disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
+    pub(crate) in_memory: bool,
+    store: Option<Arc<dyn StateStore>>,
+}
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A setting, the data directory, the peer port or the cluster prevents the start.
+    #[error(transparent)]
+    Replica(#[from] raft_replica::StartError),
+    /// The directory holds etcd's data, which a new, empty store would replace.
+    #[error(
+        "{directory} holds the data of etcd, and balsa would begin with an empty store. To keep the \
+         data, convert them (docs/migration.md): balsa restore --from-data-dir {directory} \
+         --data-dir NEW --name NAME --initial-cluster MEMBERS. To begin without them, name an empty \
+         directory with --data-dir"
+    )]
+    EtcdData {
+        /// The directory with etcd's data.
+        directory: String,
+    },
+    /// The corruption check at the start has failed.
+    #[error(transparent)]
+    Inconsistent(#[from] Inconsistent),
+}
+
+impl From<StorageError> for StartError {
+    fn from(error: StorageError) -> StartError {
+        StartError::Replica(error.into())
+    }
+}
+
+const FLAGS: SettingNames = SettingNames {
+    name: "--name",
+    initial_members: "--initial-cluster",
+    advertise_peer: "--initial-advertise-peer-urls",
+    join_existing: "--initial-cluster-state existing",
+    force_new_cluster: "--force-new-cluster",
+    peer_tls: "--peer-cert-file and --peer-key-file",
+    catch_up_log_bytes: "--catch-up-log-bytes",
+    add_member: |member| {
+        format!("kvctl member add {} --peer-urls={}", member.name, member.peer_urls.join(","))
+    },
+};
+
+impl Node {
+    /// A builder with the default settings.
+    pub fn builder() -> NodeBuilder {
+        NodeBuilder::default()
+    }
+}
+
+impl Default for NodeBuilder {
+    fn default() -> NodeBuilder {
+        NodeBuilder {
+            replica: Builder::new().setting_names(&FLAGS),
+            kv: KvSettings::default(),
+            etcd_data_dir: None,
+            disk_space_source: None,
+            in_memory: false,
+            store: None,
+        }
+    }
+}
+
+/// Defines methods that call the [`Builder`]'s method of the same name.
+macro_rules! forward {
+    ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        #[doc = concat!("See [`Builder::", stringify!($method), "`].")]
+        pub fn $method(mut self, $($argument: $type),*) -> NodeBuilder {
+            self.replica = self.replica.$method($($argument),*);
+            self
+        }
+    )*};
+}
+
+/// The settings that do not depend on the state machine.
+impl NodeBuilder {
+    forward! {
+        name(name: impl Into<String>);
+        data_dir(data_dir: impl Into<PathBuf>);
+        cluster_token(token: impl Into<String>);
+        initial_member(name: impl Into<String>, urls: impl IntoIterator<Item = impl Into<String>>);
+        initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
+        unnamed_initial_members();
+        advertise_peer(urls: impl IntoIterator<Item = impl Into<String>>);
+        join_existing();
+        force_new_cluster();
+        change_policy(policy: ChangePolicy);
+        listen_peer(address: impl Into<ListenAddress>);
+        listen_peer_with(address: impl Into<ListenAddress>, encryption: Encryption);
+        peer_tls(tls: Tls);
+        max_format_version(version: u32);
+        election_timeout(timeout: Duration);
+        heartbeat_interval(interval: Duration);
+        pre_vote(pre_vote: bool);
+        snapshot_entries(entries: u64);
+        catch_up_log_bytes(bytes: u64);
+        raft_limits(limits: Limits);
+        driver_limits(limits: DriverLimits);
+        threads(threads: Threads);
+        log_store(store: impl LogStore + 'static);
+        snapshot_store(store: Arc<dyn SnapshotStore>);
+        transport(factory: TransportFactory);
+        observer(observer: Arc<dyn Observer>);
+    }
+}
+
+/// The settings of the key-value store.
+impl NodeBuilder {
+    /// The timeout and the size limits of requests.
+    pub fn client_limits(mut self, limits: ClientLimits) -> NodeBuilder {
+        self.replica = self.replica.request_timeout(limits.timeout);
+        self.kv.limits = limits;
+        self
+    }
+
+    /// The directory where etcd would have the data of this member. If it holds any, no new cluster
+    /// with an empty store is founded. The same is true for the data directory.
+    pub fn etcd_data_dir(mut self, directory: impl Into<PathBuf>) -> NodeBuilder {
+        self.etcd_data_dir = Some(directory.into());
+        self
+    }
+
+    /// The URLs at which clients reach this node. Clients get them with the list of members.
+    pub fn client_urls<U: Into<String>>(
+        mut self,
+        urls: impl IntoIterator<Item = U>,
+    ) -> NodeBuilder {
+        self.kv.client_urls = urls.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// The maximum size of the state, in bytes, before puts are rejected and the alarm NOSPACE is
+    /// raised. `None`, the default, means no limit.
+    pub fn quota_bytes(mut self, quota: Option<u64>) -> NodeBuilder {
+        self.kv.quota = quota;
+        self
+    }
+
+    /// How much history is kept. `None`, the default, keeps all of it until a client compacts it.
+    /// The setting of the leader applies, so give all members the same.
+    pub fn auto_compaction(mut self, setting: Option<AutoCompaction>) -> NodeBuilder {
+        self.kv.auto_compaction = setting;
+        self
+    }
+
+    /// The settings of passwords and tokens. [`Client`](crate::Client) manages users and roles.
+    pub fn auth(mut self, settings: AuthSettings) -> NodeBuilder {
+        self.kv.auth = settings;
+        self
+    }
+
+    /// When the data of the members are compared, to find damaged data.
+    pub fn corruption_checks(mut self, checks: CorruptionChecks) -> NodeBuilder {
+        self.kv.corruption_checks = checks;
+        self
+    }
+
+    /// How much space is kept free on the file systems of the data directory. With less, puts are
+    /// rejected and the alarm NOSPACE is raised, until twice as much is free.
+    pub fn disk_reserve(mut self, reserve: DiskReserve) -> NodeBuilder {
+        self.replica = self.replica.disk_reserve(reserve);
+        self
+    }
+
+    /// Uses another source for the free disk space than the file systems.
+    pub fn disk_space_source(mut self, source: Arc<dyn DiskSpaceSource>) -> NodeBuilder {
+        self.disk_space_source = Some(source);
+        self
+    }
+
+    /// Keeps the state in memory. Log and snapshots stay on disk, so no write is lost, but each
+    /// start reads them all.
+    pub fn state_in_memory(mut self) -> NodeBuilder {
+        self.in_memory = true;
+        self
+    }
+
+    /// Uses a state store of the caller. It must be open with the spaces
+    /// [`KvStateMachine::SPACES`](kv_statemachine::KvStateMachine::SPACES).
+    pub fn state_store(mut self, store: Arc<dyn StateStore>) -> NodeBuilder {
+        self.store = Some(store);
+        self
+    }
+
+    /// Whether the data directory is empty, so that a start needs the list of initial members.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be read, or the node may not start with an empty one.
+    pub fn needs_initial_members(&self) -> Result<bool, StartError> {
+        self.check_no_etcd_data()?;
+        Ok(self.replica.settings().needs_initial_members()?)
+    }
+
+    /// See [`Builder::bootstrap`].
+    pub fn bootstrap(&self) -> SnapshotMeta {
+        self.replica.bootstrap()
+    }
+
+    /// Starts the node. On return it runs, but there may be no leader yet;
+    /// [`Client::ready`](crate::Client::ready) waits for one.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`].
+    pub async fn start(self) -> Result<Node, StartError> {
+        self.check_no_etcd_data()?;
+        let NodeBuilder { replica, kv, disk_space_source, in_memory, store, .. } = self;
+        let disk = Disk::prepare(replica.settings(), disk_space_source);
+        let opened = replica.open().await?;
+
+        let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
+        let (seed, bootstrap) = (opened.seed, opened.bootstrap());
+        let open = move || {
+            let store = match store {
+                Some(store) => store,
+                None => open_store(&data_dir, &owner, seed, in_memory)?,
+            };
+            let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
+            Ok::<_, StorageError>((store, machine))
+        };
+        let (store, machine) = opened.runtime.blocking(open).await?;
+
+        // An incomplete state is about to be replaced by a snapshot, so it is not compared.
+        if kv.corruption_checks.at_start
+            && !machine.install_unfinished()
+            && let Some(inconsistent) = find_inconsistency(&opened, machine.reader().view()).await?
+        {
+            return Err(inconsistent.into());
+        }
+        Ok(Node(KvService::start(opened, machine, store, disk, kv).await?))
+    }
+
+    /// Refuses to start with an empty store where etcd has the data of this member. Replacing the
+    /// members of a cluster in this way, one by one, would lose all data.
+    fn check_no_etcd_data(&self) -> Result<(), StartError> {
+        let settings = self.replica.settings();
+        if !settings.has_log_in_data_dir() || directory::identify(&settings.data_dir)?.is_some() {
+            return Ok(());
+        }
+        // A member that joins a cluster gets its data from the other members.
+        let etcd_data_dir = self.etcd_data_dir.as_ref().filter(|_| !settings.joins);
+        for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
+            let data = data_dir.join("member");
+            let failed = |error| StorageError::io("look into", data.display().to_string(), error);
+            if data.try_exists().map_err(failed)? {
+                return Err(StartError::EtcdData { directory: data_dir.display().to_string() });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Opens the store on RocksDB, or an empty one in memory.
+#[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
+pub(crate) fn open_store(
+    data_dir: &Path,
+    owner: &Owner,
+    seed: u64,
+    in_memory: bool,
+) -> Result<Arc<dyn StateStore>, StorageError> {
+    #[cfg(feature = "rocksdb")]
+    if !in_memory {
+        return open_rocksdb(data_dir, owner, seed, &KvStateMachine::SPACES);
+    }
+    Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES)?))
+}
+
+#[cfg(feature = "rocksdb")]
+fn open_rocksdb(
+    data_dir: &Path,
+    owner: &Owner,
+    seed: u64,
+    spaces: &[&str],
+) -> Result<Arc<dyn StateStore>, StorageError> {
+    use raft_storage::rocksdb::{RocksConfig, RocksState};
+
+    /// A write buffer takes at most the size of the file system divided by this number. SST files have
+    /// the size of a buffer, and a compaction writes several of them before it deletes any.
+    const STATE_BUFFER_DIVISOR: u64 = 256;
+
+    let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
+    let directory = directory::state_dir(data_dir);
+    let buffer = config.options.write_buffer_bytes as u64;
+    // The directory of the state may not exist yet.
+    config.options.write_buffer_bytes =
+        directory::scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
+    // This space has the current version of each key. It gets Bloom filters, because each write of
+    // a key and each read of a single key looks there.
+    config.options.bloom_filter_keyspaces = vec!["latest".to_owned()];
+    config.options.compactions_wait_for_space = true;
+    Ok(Arc::new(RocksState::open(&directory, spaces, config)?))
+}

@@ -1,0 +1,213 @@
+//! Creates a data directory from a backup, or from etcd's data directory.
+//!
+//! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
+//! empty log after it. A node reads its state from this snapshot at its first start.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use kv_statemachine::backup::{BackupError, Imported, import, unapplied_entries};
+use raft_core::{HardState, NodeId};
+use raft_replica::StartError;
+use raft_replica::directory::{self, Owner};
+use raft_replica::membership::restored_cluster_id;
+use raft_storage::{LogWrite, StateMachine, StorageError};
+
+use crate::builder::{NodeBuilder, open_store};
+
+/// What is restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreSource {
+    /// A backup of Balsa, or a snapshot of etcd.
+    File(PathBuf),
+    /// The same, but its SHA-256 may be wrong or missing, as in a copy of etcd's `member/snap/db`.
+    UncheckedFile(PathBuf),
+    /// The data directory of an etcd that was stopped. It is only read.
+    EtcdDataDir {
+        /// etcd's `--data-dir`.
+        data_dir: PathBuf,
+        /// etcd's `--wal-dir`, if it had one.
+        wal_dir: Option<PathBuf>,
+    },
+}
+
+/// What a restored data directory contains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// The id of the new cluster. It depends on the members and on the data, so members that were
+    /// restored from different data reject each other.
+    pub cluster: u64,
+    /// The id of this member.
+    pub member: NodeId,
+    /// The latest revision.
+    pub revision: i64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases. Each has its whole TTL again.
+    pub leases: u64,
+    /// The number of users.
+    pub users: u64,
+    /// How many keys named a lease that the backup does not have. They have no lease now.
+    pub keys_of_missing_leases: u64,
+}
+
+/// Why a restore has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The source cannot be used.
+    #[error("{}: {why}", path.display())]
+    Source {
+        /// The file.
+        path: PathBuf,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// A setting is invalid, or the data directory cannot be used.
+    #[error(transparent)]
+    Node(#[from] StartError),
+}
+
+impl From<StorageError> for RestoreError {
+    fn from(error: StorageError) -> RestoreError {
+        RestoreError::Node(error.into())
+    }
+}
+
+impl NodeBuilder {
+    /// Makes the data directory of this member of a new cluster, with the data of a backup. Call it
+    /// for each initial member, with the same source, and then start them. It blocks until it is done.
+    ///
+    /// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Use
+    /// that if clients may have seen later revisions than the backup has.
+    ///
+    /// The data directory must be empty. If the restore fails or is interrupted after it has begun
+    /// to write, no node starts with that directory until a restore has succeeded there.
+    ///
+    /// # Errors
+    ///
+    /// See [`RestoreError`].
+    pub fn restore(
+        self,
+        source: &RestoreSource,
+        revision_bump: u64,
+    ) -> Result<Restored, RestoreError> {
+        let settings = self.replica.settings();
+        let founding = settings.bootstrap_owner()?;
+        let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
+        let (path, file) = source.open()?;
+
+        let restore = directory::Restore::begin(data_dir)?;
+        let store = open_store(&restore.temporary(), &founding, seed, self.in_memory)?;
+        store.keep_compactions_within(u64::MAX)?;
+        let membership = founding.bootstrap.membership.clone();
+        let Imported { mut machine, keys_of_missing_leases } =
+            import(file, store, membership, revision_bump).map_err(|error| match error {
+                BackupError::Storage(error) => error.into(),
+                error => unusable(&path, error),
+            })?;
+        let mut sink = directory::open_snapshots(data_dir, settings.disk_reserve)?.create()?;
+        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
+        sink.finish(covered.clone())?;
+
+        let view = machine.reader().view();
+        let cluster = restored_cluster_id(founding.cluster, view.state_hash()?.0);
+        let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..founding }, seed)?;
+        let hard_state = HardState { term: covered.position.term, vote: None };
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+        let restored = Restored {
+            cluster,
+            member: founding.node,
+            revision: view.revision(),
+            keys: view.key_count(),
+            leases: view.lease_count(),
+            users: view.auth().users().count() as u64,
+            keys_of_missing_leases,
+        };
+        drop((view, machine, log));
+        restore.finish()?;
+        Ok(restored)
+    }
+}
+
+impl RestoreSource {
+    /// Opens the database, and checks that it is complete.
+    fn open(&self) -> Result<(PathBuf, File), RestoreError> {
+        let path = match self {
+            RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
+            RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join("member/snap/db"),
+        };
+        if path.is_dir() {
+            return Err(unusable(&path, "it is a directory; that of etcd needs --from-data-dir"));
+        }
+        if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
+            return Err(unusable(&path, "it is missing, so this is no data directory of etcd"));
+        }
+        let file = File::open(&path).map_err(|error| unusable(&path, error))?;
+        // etcd holds a lock on its database while it runs.
+        if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+            return Err(unusable(&path, "it is in use; stop etcd first"));
+        }
+        let problem = match self {
+            RestoreSource::File(_) => check_hash(&file).map_err(BackupError::from),
+            RestoreSource::UncheckedFile(_) => Ok(None),
+            RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
+                check_wal(&file, wal_dir.as_ref().unwrap_or(&data_dir.join("member/wal")))
+            }
+        };
+        match problem.map_err(|error| unusable(&path, error))? {
+            Some(problem) => Err(unusable(&path, problem)),
+            None => Ok((path, file)),
+        }
+    }
+}
+
+/// Says what is wrong with the SHA-256 at the end of a file.
+fn check_hash(mut file: &File) -> io::Result<Option<String>> {
+    let length = file.metadata()?.len();
+    // A database consists of whole pages.
+    if length % 512 != SHA256_OUTPUT_LEN as u64 {
+        let why = "it does not end with a SHA-256: it is incomplete, or no snapshot. A copy of \
+                   etcd's member/snap/db needs --skip-hash-check";
+        return Ok(Some(why.to_owned()));
+    }
+    let (mut hash, mut buffer) = (digest::Context::new(&SHA256), vec![0; 32 * 1024]);
+    let mut left = length - SHA256_OUTPUT_LEN as u64;
+    while left > 0 {
+        let bytes = left.min(buffer.len() as u64) as usize;
+        let chunk = &mut buffer[..bytes];
+        file.read_exact(chunk)?;
+        hash.update(chunk);
+        left -= chunk.len() as u64;
+    }
+    let mut expected = [0; SHA256_OUTPUT_LEN];
+    file.read_exact(&mut expected)?;
+    let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
+    Ok((hash.finish().as_ref() != expected).then(|| why.to_owned()))
+}
+
+/// Says which writes are only in etcd's write-ahead log.
+fn check_wal(database: &File, directory: &Path) -> Result<Option<String>, BackupError> {
+    let listed = fs::read_dir(directory).into_iter().flatten();
+    let mut files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    files.sort();
+    let problem = if files.is_empty() {
+        format!("it may lack writes, and {} has no log to compare it with", directory.display())
+    } else {
+        let files = files.iter().map(|path| File::open(path).map(BufReader::new));
+        match unapplied_entries(database, files)? {
+            0 => return Ok(None),
+            count => format!("it may lack the last {count} entries of etcd's log"),
+        }
+    };
+    Ok(Some(format!(
+        "{problem}. Start etcd again, stop its clients, and take a snapshot. To go on without \
+         such writes, restore this file with --skip-hash-check"
+    )))
+}
+
+fn unusable(path: &Path, why: impl ToString) -> RestoreError {
+    RestoreError::Source { path: path.to_owned(), why: why.to_string() }
+}

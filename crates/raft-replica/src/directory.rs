@@ -1,0 +1,374 @@
+//! The data directory of a node.
+//!
+//! ```text
+//!   data_dir/
+//!     log/         the log and the hard state, in segments
+//!     snapshots/   complete snapshots, own and received
+//!     state/       the state machine, if it is on disk
+//! ```
+//!
+//! The log's directory is created first, and records which node and cluster the data belongs to; see
+//! [`DirectoryId`].
+//!
+//! A state machine in memory has no `state/`. A start then reads the newest snapshot and applies the
+//! log after it. It does the same if `state/` is empty or older than the snapshot.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::{NodeId, SnapshotMeta};
+use raft_storage::files::{DiskSpace, OsFiles};
+use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::{DirectoryId, LogStore, SnapshotStore, StorageError};
+
+/// The log preallocates at most the size of the file system divided by this number. That is about a
+/// third of the space that a node keeps free by default.
+const LOG_BUFFER_DIVISOR: u64 = 64;
+/// The lower limit of a [`scaled`] buffer, in bytes.
+const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
+
+const LOG: &str = "log";
+const SNAPSHOTS: &str = "snapshots";
+const STATE: &str = "state";
+/// This file exists while the data directory is being cleared.
+const CLEARING: &str = "clearing";
+/// This directory exists from the beginning of a [`Restore`] until it has succeeded.
+const RESTORING: &str = "restoring";
+/// This file exists from the end of a [`Restore`] until the first start.
+const RESTORED: &str = "restored";
+/// The root of a file system has this directory.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// Returns which node and cluster a data directory belongs to; `None` if it is new. Nothing in it is
+/// opened or created. If a crash interrupted [`clear`], this completes it.
+pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
+    if is_there(&data_dir.join(RESTORING))? {
+        let why = "a restore into it has not finished: run the restore again, or delete the \
+                   directory to begin with an empty store";
+        return Err(rejected(data_dir, why));
+    }
+    if is_there(&data_dir.join(CLEARING))? {
+        clear(data_dir)?;
+    }
+    let log = data_dir.join(LOG);
+    if is_there(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
+}
+
+/// A data directory that is being filled from a backup. No node starts with it until
+/// [`Restore::finish`], since the node would begin with an empty store.
+pub struct Restore<'a> {
+    data_dir: &'a Path,
+    /// The data directory itself, locked against other restores.
+    _lock: fs::File,
+}
+
+impl Restore<'_> {
+    /// Begins in a directory that has no files, or only those of a restore that did not finish.
+    pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
+        let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
+        files(data_dir)?;
+        let lock = fs::File::open(data_dir).map_err(failed)?;
+        lock.try_lock().map_err(|_| rejected(data_dir, "another restore uses it"))?;
+        let mark = data_dir.join(RESTORING);
+        if is_there(&mark)? {
+            empty(&mark).map_err(failed)?;
+            clear(data_dir)?;
+        } else if has_files(data_dir).map_err(failed)? {
+            return Err(rejected(data_dir, "it is not empty; restore into a new directory"));
+        }
+        files(&mark)?;
+        Ok(Restore { data_dir, _lock: lock })
+    }
+
+    /// A directory for temporary files.
+    pub fn temporary(&self) -> PathBuf {
+        self.data_dir.join(RESTORING)
+    }
+
+    /// Deletes the temporary files. From now on a node can start.
+    pub fn finish(self) -> Result<(), StorageError> {
+        let restored = self.data_dir.join(RESTORED);
+        let created = fs::File::create(&restored).and_then(|_| sync(self.data_dir));
+        created
+            .map_err(|error| StorageError::io("create", restored.display().to_string(), error))?;
+        let mark = self.temporary();
+        let removed = fs::remove_dir_all(&mark).and_then(|()| sync(self.data_dir));
+        removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+    }
+}
+
+impl Drop for Restore<'_> {
+    /// Frees the space of a restore that has failed. The mark stays.
+    fn drop(&mut self) {
+        let _ = empty(&self.temporary());
+    }
+}
+
+/// Whether the directory was restored, and no node has run with it yet.
+pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
+    is_there(&data_dir.join(RESTORED))
+}
+
+/// Records that a node runs with a restored directory.
+pub(crate) fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
+    let mark = data_dir.join(RESTORED);
+    let removed = fs::remove_file(&mark).and_then(|()| sync(data_dir));
+    removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+}
+
+/// Whether a directory has more than empty directories, which may be links or mount points.
+fn has_files(directory: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if !path.ends_with(LOST_AND_FOUND) && (!path.is_dir() || has_files(&path)?) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn rejected(directory: &Path, why: &str) -> StorageError {
+    StorageError::Rejected { directory: directory.display().to_string(), why: why.to_owned() }
+}
+
+fn is_there(path: &Path) -> Result<bool, StorageError> {
+    let failed = |error| StorageError::io("look into", path.display().to_string(), error);
+    path.try_exists().map_err(failed)
+}
+
+/// Measures the free space of a data directory, whose parts may be on different file systems.
+pub fn disk_space(data_dir: &Path, reserve: DiskReserve) -> DirectoryDiskSpace {
+    let below = [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name));
+    let directories = [vec![data_dir.to_owned()], below.into()].concat();
+    DirectoryDiskSpace { directories, state: data_dir.join(STATE), reserve }
+}
+
+/// The node and cluster that a data directory belongs to.
+#[derive(Clone, Debug)]
+pub struct Owner {
+    /// The node.
+    pub node: NodeId,
+    /// Its cluster.
+    pub cluster: u64,
+    /// The initial position and membership of a new log and a new state.
+    pub bootstrap: SnapshotMeta,
+}
+
+/// Opens the log in a data directory, or creates it. Also returns the id of the directory. `seed` is a
+/// random number, from which a new directory gets its id.
+pub fn open_log(
+    data_dir: &Path,
+    owner: &Owner,
+    seed: u64,
+) -> Result<(Box<dyn LogStore>, u64), StorageError> {
+    let files = Arc::new(files(&data_dir.join(LOG))?);
+    let bootstrap = owner.bootstrap.clone();
+    let mut config = SegmentsConfig::new(owner.node, owner.cluster, seed, bootstrap);
+    config.segment_bytes = scaled(&data_dir.join(LOG), config.segment_bytes, LOG_BUFFER_DIVISOR);
+    let log = SegmentLog::open(files, config)?;
+    let storage_id = log.storage_id();
+    Ok((Box::new(log), storage_id))
+}
+
+/// Deletes all data in a data directory. After a crash in between, the rest of the log would be
+/// rejected as damaged. So a file marks the directory, and the next start completes the deletion.
+pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
+    let mark = data_dir.join(CLEARING);
+    let marked = fs::File::create(&mark).and_then(|_| sync(data_dir));
+    marked.map_err(|error| StorageError::io("create", mark.display().to_string(), error))?;
+    for part in [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name)) {
+        if is_there(&part)? {
+            let failed = |error| StorageError::io("empty", part.display().to_string(), error);
+            empty(&part).map_err(failed)?;
+        }
+    }
+    let unmarked = fs::remove_file(&mark).and_then(|()| sync(data_dir));
+    unmarked.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+}
+
+/// Deletes the contents of a directory. The directory itself stays, since it may be a link or the root of
+/// a file system. `lost+found`, which is in such a root, stays too.
+fn empty(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry.file_name() == LOST_AND_FOUND {
+            continue;
+        }
+        match entry.file_type()?.is_dir() {
+            true => fs::remove_dir_all(entry.path())?,
+            false => fs::remove_file(entry.path())?,
+        }
+    }
+    sync(directory)
+}
+
+/// Makes the file names in a directory durable.
+fn sync(directory: &Path) -> io::Result<()> {
+    fs::File::open(directory)?.sync_all()
+}
+
+/// Opens the snapshots in a data directory. A received snapshot must leave half of the reserve free;
+/// until it is installed, the node writes very little else.
+pub fn open_snapshots(
+    data_dir: &Path,
+    reserve: DiskReserve,
+) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+    let directory = data_dir.join(SNAPSHOTS);
+    let snapshots = FileSnapshots::open(Arc::new(files(&directory)?))?;
+    // If the size of the disk is unknown, its free space is unknown too.
+    let reserve =
+        DiskSpace::at(&directory).map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
+    Ok(Arc::new(snapshots.with_reserve(reserve)))
+}
+
+/// The directory in which a state machine on disk keeps its files.
+pub fn state_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(STATE)
+}
+
+/// Returns `bytes`, or the size of the file system divided by `divisor` if that is less.
+pub fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {
+    match DiskSpace::at(directory) {
+        Ok(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
+        // The next write reports the error.
+        Err(_) => bytes,
+    }
+}
+
+fn files(directory: &Path) -> Result<OsFiles, StorageError> {
+    OsFiles::new(directory)
+        .map_err(|error| StorageError::io("create", directory.display().to_string(), error))
+}
+
+/// How much space a node keeps free on the file systems of its data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskReserve {
+    /// A twentieth of the file system, 256 MiB at most.
+    #[default]
+    Auto,
+    /// This number of bytes. With 0 nothing is checked, and the node ends when the disk is full.
+    Bytes(u64),
+}
+
+impl DiskReserve {
+    const AUTO_DIVISOR: u64 = 20;
+    const AUTO_MAX_BYTES: u64 = 256 * 1024 * 1024;
+
+    /// The reserve for a file system of this size, in bytes.
+    pub fn bytes(self, total_bytes: u64) -> u64 {
+        match self {
+            DiskReserve::Auto => {
+                (total_bytes / DiskReserve::AUTO_DIVISOR).min(DiskReserve::AUTO_MAX_BYTES)
+            }
+            DiskReserve::Bytes(bytes) => bytes,
+        }
+    }
+
+    /// Whether the free space of `one` is a smaller fraction of its reserve than that of `other`.
+    pub fn is_nearer_to_limit(self, one: DiskSpace, other: DiskSpace) -> bool {
+        let reserve = |disk_space: DiskSpace| u128::from(self.bytes(disk_space.total_bytes).max(1));
+        u128::from(one.free_bytes) * reserve(other) < u128::from(other.free_bytes) * reserve(one)
+    }
+}
+
+/// Measures the free disk space of a node.
+pub trait DiskSpaceSource: Send + Sync {
+    /// The file system whose free space is the smallest fraction of its reserve.
+    ///
+    /// # Errors
+    ///
+    /// If the system reports an error.
+    fn disk_space(&self) -> io::Result<DiskSpace>;
+
+    /// The file system of the state. The default is [`DiskSpaceSource::disk_space`].
+    ///
+    /// # Errors
+    ///
+    /// If the system reports an error.
+    fn state_disk_space(&self) -> io::Result<DiskSpace> {
+        self.disk_space()
+    }
+}
+
+/// Measures the file systems of the directories that exist.
+pub struct DirectoryDiskSpace {
+    /// The directories.
+    pub directories: Vec<PathBuf>,
+    /// The directory of the state.
+    pub state: PathBuf,
+    /// The reserve on each of their file systems.
+    pub reserve: DiskReserve,
+}
+
+impl DiskSpaceSource for DirectoryDiskSpace {
+    fn disk_space(&self) -> io::Result<DiskSpace> {
+        let mut least: Option<DiskSpace> = None;
+        for directory in &self.directories {
+            let disk_space = match DiskSpace::at(directory) {
+                Ok(disk_space) => disk_space,
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => return Err(error),
+            };
+            least = least
+                .filter(|least| !self.reserve.is_nearer_to_limit(disk_space, *least))
+                .or(Some(disk_space));
+        }
+        least.ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    fn state_disk_space(&self) -> io::Result<DiskSpace> {
+        match DiskSpace::at(&self.state) {
+            // The state is in memory.
+            Err(error) if error.kind() == ErrorKind::NotFound => self.disk_space(),
+            found => found,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn begin_log(data_dir: &Path) {
+        let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
+        open_log(data_dir, &owner, 1).expect("a log");
+        assert!(identify(data_dir).expect("it can be read").is_some());
+    }
+
+    #[test]
+    fn a_cleared_directory_is_new_and_keeps_links_and_mounts() {
+        let (home, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data_dir = home.path();
+        symlink(disk.path(), data_dir.join(LOG)).expect("a link");
+        fs::create_dir(disk.path().join("lost+found")).expect("a directory");
+        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("a directory");
+        begin_log(data_dir);
+        clear(data_dir).expect("it is cleared");
+        assert!(identify(data_dir).expect("it can be read").is_none());
+        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("a directory").count(), 0);
+        assert_eq!(fs::read_dir(disk.path()).expect("a directory").count(), 1, "lost+found stays");
+        begin_log(data_dir);
+        assert!(disk.path().join("identity").exists());
+    }
+
+    #[test]
+    fn a_start_completes_an_interrupted_clearing() {
+        let home = tempfile::tempdir().expect("a directory");
+        begin_log(home.path());
+        fs::write(home.path().join(CLEARING), "").expect("a file");
+        for file in fs::read_dir(home.path().join(LOG)).expect("a directory") {
+            let path = file.expect("it can be listed").path();
+            if !path.ends_with("identity") {
+                fs::remove_file(path).expect("the file is deleted");
+            }
+        }
+        assert!(identify(home.path()).expect("it can be read").is_none());
+        assert!(!home.path().join(CLEARING).exists());
+        begin_log(home.path());
+    }
+}

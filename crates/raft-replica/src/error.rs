@@ -1,0 +1,78 @@
+//! Why a node does not start.
+
+use std::io;
+
+use raft_core::NodeId;
+use raft_driver::OpenError;
+use raft_net::InvalidAddress;
+use raft_net::socket::ListenAddress;
+use raft_storage::StorageError;
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A setting is invalid.
+    #[error("{0}")]
+    Config(String),
+    /// The address of a peer is invalid.
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    /// A directory cannot be used.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The replica cannot start from the data on the disk.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The node cannot listen for peers at an address.
+    #[error("cannot listen for peers on {address}: {error}")]
+    Listen {
+        /// The address.
+        address: ListenAddress,
+        /// The error of the operating system.
+        error: io::Error,
+    },
+    /// This member was in the cluster before, with another data directory. Its votes and acknowledged
+    /// entries are in that directory, not in this one (docs/rules.md, rule 13).
+    #[error(
+        "member {member:x} was in the cluster before with the data directory {recorded:016x}, and \
+         {directory} is empty: bring the old directory back, or remove the member and add it anew \
+         (reported by member {responder:x})"
+    )]
+    WasThereBefore {
+        /// This member.
+        member: NodeId,
+        /// The id of its old data directory.
+        recorded: u64,
+        /// The empty directory.
+        directory: String,
+        /// The member that reported this.
+        responder: NodeId,
+    },
+    /// The cluster that the node should join does not know it or cannot be reached.
+    #[error("{0}")]
+    Join(String),
+    /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
+    #[error("{0}")]
+    NotForced(String),
+    /// This member was removed from the cluster.
+    #[error(
+        "member {member:x} was removed from the cluster for good (reported by member \
+         {responder:x}): to come back it must be added anew, and join with {join_existing}"
+    )]
+    Removed {
+        /// This member's id.
+        member: u64,
+        /// The member that reported this.
+        responder: u64,
+        /// The name of the setting that makes a node join.
+        join_existing: &'static str,
+    },
+    /// The operating system rejected threads or random numbers.
+    #[error("{what}: {error}")]
+    System {
+        /// What failed.
+        what: &'static str,
+        /// The error of the operating system.
+        error: io::Error,
+    },
+}

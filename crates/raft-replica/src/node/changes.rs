@@ -1,0 +1,216 @@
+//! Membership changes.
+//!
+//! Any node accepts a membership change and sends it to the leader, over the peer port. The leader
+//! checks it against the [rules](crate::membership::rules), one change at a time, since two changes may
+//! each be allowed but not both. Then it proposes the change, and answers when it is committed.
+//! Each change adds or removes at most one vote, so none needs a joint membership.
+//!
+//! When a cluster grows from one voter to two, both must commit the change. But the second one is
+//! started only after it was added. So this change is answered when it is on the disk of the first
+//! voter. Until the second one has joined, the cluster commits nothing. etcd does the same.
+//!
+//! A leader that should remove itself first transfers the leadership, and the next leader removes
+//! it. So the cluster need not wait for an election.
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
+use raft_net::grpc::{ChangeCall, ask_change};
+use raft_net::{
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, MemberChange,
+    MemberService, MemberStatus,
+};
+
+use super::handle::{NodeHandle, RETRY_BACKOFF};
+use crate::membership::peers;
+use crate::membership::rules::{self, Cluster};
+use crate::replica::CallError;
+use raft_driver::request::{NotDone, RequestError};
+
+/// The pause between two checks whether a change is on the disk.
+const DISK_POLL: Duration = Duration::from_millis(2);
+
+impl<R: Send + 'static> NodeHandle<R> {
+    /// Sends a change to the leader. Retries while it is certain that nothing was done.
+    pub async fn change(&self, change: MemberChange) -> ChangeOutcome {
+        let began = Instant::now();
+        loop {
+            let left = self.timeout.saturating_sub(began.elapsed());
+            match self.send_to_leader(&change, left).await {
+                Err(ChangeFailure::NotMade)
+                    if !self.replica.has_ended()
+                        && began.elapsed() + RETRY_BACKOFF < self.timeout =>
+                {
+                    self.wait_for_leader_change().await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn send_to_leader(&self, change: &MemberChange, left: Duration) -> ChangeOutcome {
+        let Some(leader) = self.replica.leadership().borrow().leader else {
+            return Err(ChangeFailure::NotMade);
+        };
+        if leader == self.member {
+            return self.change_as_leader(change, left).await;
+        }
+        let membership = self.replica.status().membership;
+        let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
+        let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
+        let call = ChangeCall { cluster: self.cluster, change: change.clone(), timeout: left };
+        let options = self.peer_options.clone();
+        let asking = async move { ask_change(&options, &addresses, call).await };
+        self.runtime.spawn(asking).await.unwrap_or(Err(ChangeFailure::Unknown))
+    }
+
+    /// Makes a change, if this node is the leader.
+    async fn change_as_leader(&self, change: &MemberChange, limit: Duration) -> ChangeOutcome {
+        let began = Instant::now();
+        // If another change is in progress, the caller retries.
+        let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
+        // Wait until all committed entries are applied here. They say which members have started,
+        // and which were removed.
+        self.replica.read_index(limit).await.map_err(|_| ChangeFailure::NotMade)?;
+        let status = self.replica.status();
+        if status.role != RoleName::Leader {
+            return Err(ChangeFailure::NotMade);
+        }
+        let (member, step) = self.check(change, &status)?;
+        let left = limit.saturating_sub(began.elapsed());
+        if *change == MemberChange::Remove(self.member) && status.membership.voters.len() > 1 {
+            match self.replica.transfer_leadership(None, left).await {
+                Ok(next) => {
+                    tracing::info!(
+                        next = format!("{next:x}"),
+                        "leadership transferred, since this member is to be removed"
+                    );
+                    // The caller retries, and reaches the next leader.
+                    return Err(ChangeFailure::NotMade);
+                }
+                Err(error) => tracing::warn!(%error, "leadership not handed over"),
+            }
+        }
+        tracing::info!(member = format!("{member:x}"), %change, "membership is to change");
+        let adds_second_voter =
+            matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
+        let steps = Change::Steps { steps: vec![step], leave: Leave::Auto };
+        let proposing = self.replica.change_membership(steps, left);
+        let proposed = match adds_second_voter {
+            true => tokio::select! {
+                proposed = proposing => proposed.map(drop),
+                () = self.wait_until_durable(member) => Ok(()),
+            },
+            false => proposing.await.map(drop),
+        };
+        if let Err(error) = proposed {
+            convert_change_error(error)?;
+        }
+        let members = self.records.members(&self.replica.status().membership);
+        Ok(Changed { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
+    }
+
+    /// Waits until the membership on this node's disk has the member.
+    async fn wait_until_durable(&self, member: NodeId) {
+        loop {
+            let status = self.replica.status();
+            let is_there = status.membership.members.contains_key(&member);
+            if is_there && status.durable >= status.membership_index {
+                return;
+            }
+            self.sleep(DISK_POLL).await;
+        }
+    }
+
+    fn check(
+        &self,
+        change: &MemberChange,
+        status: &Status,
+    ) -> Result<(NodeId, Step), ChangeFailure> {
+        let members = self.records.members(&status.membership);
+        let members = members.map_err(|_| ChangeFailure::NotMade)?;
+        let transport = self.transport.upgrade();
+        let counts = transport.as_ref().map(|transport| transport.counts());
+        // If the node does not use the gRPC transport but one that the embedding program supplied,
+        // this is unknown. Then all members count as connected.
+        let is_connected = |id: NodeId| match &counts {
+            Some(counts) => counts.get(&id).is_some_and(|peer| peer.streams_open > 0),
+            None => true,
+        };
+        let matched: BTreeMap<_, _> =
+            status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
+        let cluster = Cluster {
+            own: self.member,
+            membership: &status.membership,
+            members: &members,
+            last: status.last.index,
+            matched,
+            is_connected: &is_connected,
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let checked = rules::check(change, &cluster, self.policy, now.as_secs());
+        if let Err(rejection) = &checked {
+            tracing::warn!(%change, %rejection, "change of members rejected");
+        }
+        Ok(checked?)
+    }
+}
+
+/// Converts the error of a proposal. Returns `Ok` if the change was already made.
+fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
+    let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
+    let rejection = match error {
+        RequestError::Unknown(_) => return Err(ChangeFailure::Unknown),
+        RequestError::NotDone(NotDone::Rejected(Rejection::InvalidChange(why))) => why,
+        RequestError::NotDone(_) => return Err(ChangeFailure::NotMade),
+    };
+    Err(match rejection {
+        // The member already has these URLs.
+        InvalidChange::Empty => return Ok(()),
+        InvalidChange::AlreadyMember(_) | InvalidChange::IdUsed(_) | InvalidChange::NodeZero => {
+            ChangeRejection::MemberExists.into()
+        }
+        InvalidChange::NotMember(_) => ChangeRejection::MemberNotFound.into(),
+        InvalidChange::AlreadyVoter(_) | InvalidChange::NotVoter(_) => {
+            ChangeRejection::NotLearner.into()
+        }
+        InvalidChange::NoVoters => ChangeRejection::LastVoter.into(),
+        // Another change is in progress.
+        InvalidChange::Joint | InvalidChange::NotJoint => ChangeFailure::NotMade,
+        // Only `Step::SetStorage` returns this, which is not proposed here.
+        InvalidChange::OtherStorage(_) => ChangeFailure::NotMade,
+    })
+}
+
+/// Answers requests about members on the peer port, while the node exists.
+pub struct NodeMemberService<R>(pub Weak<NodeHandle<R>>);
+
+impl<R: Send + 'static> MemberService for NodeMemberService<R> {
+    fn members(&self) -> Vec<MemberStatus> {
+        let Some(node) = self.0.upgrade() else { return Vec::new() };
+        // The current members, committed or not: the change that adds a second voter is committed
+        // only after that voter has joined. If the disk cannot be read, the list is empty, and the
+        // new member asks another one.
+        node.records.members(&node.replica.status().membership).unwrap_or_default()
+    }
+
+    fn has_committed(&self) -> bool {
+        self.0.upgrade().is_some_and(|node| node.replica.status().commit > Index::ZERO)
+    }
+
+    fn is_removed(&self, id: NodeId) -> bool {
+        self.0.upgrade().is_some_and(|node| node.records.is_removed(id))
+    }
+
+    fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {
+        let node = self.0.clone();
+        Box::pin(async move {
+            match node.upgrade() {
+                Some(node) => node.change_as_leader(&change, timeout).await,
+                None => Err(ChangeFailure::NotMade),
+            }
+        })
+    }
+}

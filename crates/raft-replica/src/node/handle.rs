@@ -1,0 +1,128 @@
+//! Writes, reads and membership changes, with retries: the part of a client that does not depend on
+//! the replicated state.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raft_core::{Membership, NodeId, Rejection};
+use raft_net::MemberStatus;
+use raft_net::grpc::{GrpcTransport, Options};
+use raft_storage::StorageError;
+use tokio::runtime::Handle;
+
+use crate::membership::ChangePolicy;
+use crate::replica::{CallError, ReplicaHandle};
+use raft_driver::request::{NotDone, RequestError};
+
+/// The longest pause before a retry while there is no leader.
+pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// Sends writes, reads and membership changes to a running node.
+///
+/// A request that was certainly not executed, because there was no leader, is retried until its
+/// timeout. A request that may have been executed is never retried (docs/rules.md, rule 11).
+pub struct NodeHandle<R> {
+    /// The replica, for requests without retries.
+    pub replica: ReplicaHandle<R>,
+    /// The runtime of the node. A caller may run on any other.
+    pub runtime: Handle,
+    /// The timeout of a request.
+    pub timeout: Duration,
+    /// The id of this node.
+    pub member: NodeId,
+    /// The id of the cluster.
+    pub cluster: u64,
+    /// Which membership changes this node accepts as the leader.
+    pub(crate) policy: ChangePolicy,
+    /// Held by the leader during a membership change.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
+    /// Empty if the node has no gRPC transport, or has ended.
+    pub transport: Weak<GrpcTransport>,
+    /// The settings of connections to peers.
+    pub peer_options: Options,
+    pub(crate) records: Arc<dyn MemberRecords>,
+}
+
+/// Reads what the state of a node contains about the members of its cluster.
+pub trait MemberRecords: Send + Sync {
+    /// The members of a membership, with the names and URLs that they have published.
+    ///
+    /// # Errors
+    ///
+    /// If the disk cannot be read.
+    fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError>;
+
+    /// Whether this id belongs to a removed member, as of the entries that are applied here.
+    fn is_removed(&self, id: NodeId) -> bool;
+}
+
+impl<R: Send + 'static> NodeHandle<R> {
+    /// Replicates a command through the leader, and returns its result.
+    pub async fn write(&self, format: u8, payload: Bytes) -> Result<R, CallError> {
+        let ask = |timeout| {
+            let (replica, payload) = (self.replica.clone(), payload.clone());
+            async move { replica.write(format, payload, timeout).await }
+        };
+        Ok(self.retry_without_leader(ask).await?.1)
+    }
+
+    /// Waits until the local state includes every write that was acknowledged before this call, on
+    /// any node.
+    pub async fn read_index(&self) -> Result<(), CallError> {
+        let ask = |timeout| {
+            let replica = self.replica.clone();
+            async move { replica.read_index(timeout).await }
+        };
+        self.retry_without_leader(ask).await.map(drop)
+    }
+
+    /// Retries a request while there is no leader, until its timeout.
+    async fn retry_without_leader<T, F>(&self, ask: impl Fn(Duration) -> F) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        let began = Instant::now();
+        let mut left = self.timeout;
+        loop {
+            match ask(left).await {
+                Err(error) if lacks_leader(error) => {
+                    self.wait_for_leader_change().await;
+                    left = self.timeout.saturating_sub(began.elapsed());
+                    if left < RETRY_BACKOFF {
+                        return Err(error);
+                    }
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Waits until the leader changes, for [`RETRY_BACKOFF`] at most.
+    pub async fn wait_for_leader_change(&self) {
+        let mut leadership = self.replica.leadership();
+        tokio::select! {
+            _ = leadership.changed() => {}
+            () = self.sleep(RETRY_BACKOFF) => {}
+        }
+    }
+
+    /// Sleeps. This works outside of a tokio runtime too.
+    pub fn sleep(&self, time: Duration) -> tokio::time::Sleep {
+        let _entered = self.runtime.enter();
+        tokio::time::sleep(time)
+    }
+}
+
+/// Whether a request was certainly not executed because there was no leader.
+pub fn lacks_leader(error: CallError) -> bool {
+    let CallError::Request(RequestError::NotDone(why)) = error else { return false };
+    matches!(
+        why,
+        NotDone::NoLeader
+            | NotDone::Replaced
+            | NotDone::Rejected(
+                Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
+            )
+    )
+}

@@ -1,0 +1,154 @@
+//! The observer of every node: it logs events and updates the transport's list of peers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::{Membership, NodeId};
+use raft_net::{Peer, Transport, member_label};
+
+use crate::membership::peers;
+use crate::replica::{Observer, Span, lock};
+use crate::settings::{SettingNames, Settings};
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
+
+/// Logs the notices of the replica, updates the transport's list of peers, and passes each notice
+/// to the observer of the user.
+pub struct NodeObserver {
+    link: Mutex<Link>,
+    /// The names of members, from the state at the start and from memberships.
+    names: Mutex<BTreeMap<NodeId, String>>,
+    /// The last offer that [`NodeObserver::take_snapshot_offer`] has not returned yet.
+    offer: Mutex<Option<SnapshotOffer>>,
+    /// The observer of the user.
+    user_observer: Arc<dyn Observer>,
+    setting_names: &'static SettingNames,
+}
+
+/// An offer of a snapshot by the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotOffer {
+    /// Whether the disk has space for it.
+    pub fits: bool,
+}
+
+/// The transport, when the node has connected it.
+enum Link {
+    /// There is no transport yet. Holds the last membership that was reported.
+    Awaited(Option<Membership>),
+    Connected(Arc<dyn Transport>),
+}
+
+impl NodeObserver {
+    /// An observer without a transport. `names` are the known names of members.
+    pub(crate) fn new(names: BTreeMap<NodeId, String>, settings: &Settings) -> NodeObserver {
+        NodeObserver {
+            link: Mutex::new(Link::Awaited(None)),
+            names: Mutex::new(names),
+            offer: Mutex::default(),
+            user_observer: Arc::clone(&settings.observer),
+            setting_names: settings.names,
+        }
+    }
+
+    /// The last offer since the previous call.
+    pub fn take_snapshot_offer(&self) -> Option<SnapshotOffer> {
+        lock(&self.offer).take()
+    }
+
+    /// Sets the transport, whose list of peers is updated from now on. The list begins with
+    /// `found`, unless another membership was reported before.
+    pub(crate) fn connect(&self, transport: Arc<dyn Transport>, found: &Membership) {
+        let mut link = lock(&self.link);
+        let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };
+        transport.set_peers(self.peers(last_reported.as_ref().unwrap_or(found)));
+        *link = Link::Connected(transport);
+    }
+
+    /// The members as peers, with the names that are known.
+    fn peers(&self, membership: &Membership) -> Vec<Peer> {
+        let mut names = lock(&self.names);
+        let mut peers = peers(membership);
+        for peer in &mut peers {
+            let name = names.entry(peer.id).or_default();
+            if name.is_empty() {
+                name.clone_from(&peer.name);
+            }
+            peer.name.clone_from(name);
+        }
+        peers
+    }
+
+    /// The name and id of a member, for the log.
+    fn label(&self, id: NodeId) -> String {
+        member_label(id, lock(&self.names).get(&id).map_or("", String::as_str))
+    }
+
+    fn labels(&self, ids: impl Iterator<Item = NodeId>) -> String {
+        ids.map(|id| self.label(id)).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Observer for NodeObserver {
+    fn notice(&self, notice: &Notice) {
+        match notice {
+            Notice::RoleChanged { role, term, leader } => {
+                let leader = leader.map(|leader| self.label(leader));
+                tracing::info!(%role, term = term.0, leader, "role changed");
+            }
+            Notice::SteppedDown { reason, other } => {
+                let other = other.map(|other| self.label(other));
+                tracing::warn!(%reason, other, "this leader steps down");
+            }
+            Notice::MembershipChanged { index, membership } => {
+                let peers = self.peers(membership);
+                let voters = self.labels(membership.voters.iter().copied());
+                let learners = self.labels(membership.learners());
+                tracing::info!(index = index.0, voters, learners, "membership changed");
+                match &mut *lock(&self.link) {
+                    Link::Awaited(last_reported) => *last_reported = Some(membership.clone()),
+                    Link::Connected(transport) => transport.set_peers(peers),
+                }
+            }
+            Notice::Ignored { from, reason } => {
+                let from = from.map(|from| format!("{from:x}"));
+                tracing::debug!(from, ?reason, "input ignored");
+            }
+            Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
+            Notice::SnapshotTaken(meta) => {
+                tracing::info!(position = %meta.position, "snapshot taken");
+            }
+            Notice::SnapshotInstalled(meta) => {
+                tracing::info!(position = %meta.position, "snapshot installed");
+            }
+            Notice::SnapshotOffered { fits } => {
+                *lock(&self.offer) = Some(SnapshotOffer { fits: *fits });
+            }
+            Notice::NeedsAnotherSnapshot(member) => {
+                tracing::warn!(
+                    member = self.label(*member),
+                    "a member was catching up, but the log after its snapshot has grown beyond \
+                     {}: the member needs another snapshot",
+                    self.setting_names.catch_up_log_bytes
+                );
+            }
+            Notice::Failed { what, error } => {
+                tracing::warn!(what, %error, "failed, and is tried again");
+            }
+        }
+        self.user_observer.notice(notice);
+    }
+
+    fn worker_ran(&self, worker: Worker, took: Duration) {
+        self.user_observer.worker_ran(worker, took);
+    }
+
+    fn wants_spans(&self) -> bool {
+        self.user_observer.wants_spans()
+    }
+
+    fn span(&self, span: &Span) {
+        self.user_observer.span(span);
+    }
+}

@@ -1,0 +1,156 @@
+//! The tokio runtimes of a node.
+
+use std::io;
+use std::num::NonZero;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
+
+use crate::error::StartError;
+
+/// How long [`OwnedRuntime::end`] waits for threads that are busy.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A tokio runtime of one part of a node. When it is dropped, its threads stop in the background,
+/// since a drop must not block. [`OwnedRuntime::end`] waits until they have stopped and have freed
+/// what their tasks held.
+#[derive(Debug)]
+pub struct OwnedRuntime(Option<Runtime>);
+
+impl OwnedRuntime {
+    /// Takes over a runtime.
+    pub fn new(runtime: Runtime) -> OwnedRuntime {
+        OwnedRuntime(Some(runtime))
+    }
+
+    /// The handle, to start tasks.
+    pub fn handle(&self) -> &Handle {
+        self.0.as_ref().expect("only `end` and `drop` take the runtime").handle()
+    }
+
+    /// Cancels the tasks and waits for the threads, for five seconds at most. A process that exits
+    /// while one of its threads closes a database is aborted.
+    pub async fn end(mut self) {
+        let (sender, ended) = oneshot::channel::<()>();
+        let wait = move || {
+            if let Some(runtime) = self.0.take() {
+                let began = Instant::now();
+                runtime.shutdown_timeout(END_TIMEOUT);
+                if began.elapsed() >= END_TIMEOUT {
+                    tracing::warn!(
+                        "a thread is still at the disk after {END_TIMEOUT:?}; left behind"
+                    );
+                }
+            }
+            drop(sender);
+        };
+        match thread::Builder::new().name("balsa-retire".to_owned()).spawn(wait) {
+            // The thread sends nothing; the channel closes when it ends.
+            Ok(_) => drop(ended.await),
+            Err(error) => tracing::warn!(%error, "no thread to wait for the others' end"),
+        }
+    }
+}
+
+impl Drop for OwnedRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// The number of cores for which the transport has one thread. The transport has little to do, and
+/// waking a second thread would cost more time than that thread would save.
+const CORES_PER_NET_THREAD: usize = 4;
+/// The number of threads for slow reads. Large reads may use only some of them, so that small reads
+/// find a free thread. The application may keep one for a task of its own.
+const READ_THREADS: usize = 24;
+
+/// The threads of a node beside its workers: one pool for the transport and background tasks, one
+/// for slow reads.
+///
+/// The transport looks up the host names of peers on its pool. If the name server does not answer,
+/// each lookup blocks a thread for ten seconds or more. So reads have their own pool.
+pub struct NodeRuntime {
+    net: OwnedRuntime,
+    /// Only its blocking threads are used.
+    read_threads: OwnedRuntime,
+}
+
+impl NodeRuntime {
+    pub(crate) fn new() -> Result<NodeRuntime, StartError> {
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let net = Builder::new_multi_thread()
+            .thread_name("balsa-net")
+            .worker_threads(cores.div_ceil(CORES_PER_NET_THREAD))
+            .enable_all()
+            .build();
+        let read_threads = Builder::new_current_thread()
+            .thread_name("balsa-read")
+            .max_blocking_threads(READ_THREADS)
+            .build();
+        let own = |runtime: io::Result<Runtime>| {
+            let failed = |error| StartError::System { what: "threads cannot be started", error };
+            runtime.map(OwnedRuntime::new).map_err(failed)
+        };
+        Ok(NodeRuntime { net: own(net)?, read_threads: own(read_threads)? })
+    }
+
+    /// The runtime for tasks.
+    pub fn handle(&self) -> Handle {
+        self.net.handle().clone()
+    }
+
+    /// The threads for slow reads. Use `spawn_blocking` only.
+    pub fn read_threads(&self) -> Handle {
+        self.read_threads.handle().clone()
+    }
+
+    /// Cancels all tasks and waits for the threads.
+    pub async fn end(self) {
+        tokio::join!(self.net.end(), self.read_threads.end());
+    }
+
+    /// Runs work that blocks, on a thread where it delays no other task.
+    pub async fn blocking<T, E>(
+        &self,
+        work: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, StartError>
+    where
+        T: Send + 'static,
+        E: Send + 'static,
+        StartError: From<E>,
+    {
+        let done = self.handle().spawn_blocking(work).await;
+        let failed =
+            |error| StartError::System { what: "opening panicked", error: io::Error::other(error) };
+        Ok(done.map_err(failed)??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Barrier};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_finds_a_thread_while_hosts_are_looked_up() {
+        let runtime = NodeRuntime::new().expect("threads can be started");
+        // These simulate lookups. They end only when the read runs.
+        let end = Arc::new(Barrier::new(READ_THREADS + 1));
+        for _ in 0..READ_THREADS {
+            let end = Arc::clone(&end);
+            runtime.handle().spawn_blocking(move || end.wait());
+        }
+        let read = runtime.read_threads().spawn_blocking(move || end.wait());
+        let read = timeout(Duration::from_secs(10), read).await;
+        read.expect("a thread is free").expect("the read does not panic");
+        runtime.end().await;
+    }
+}

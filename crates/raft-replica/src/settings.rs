@@ -1,0 +1,255 @@
+//! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{Config, Limits, NodeId, SnapshotMeta};
+use raft_driver::DriverLimits;
+use raft_net::grpc::Options;
+use raft_net::listener::Encryption;
+use raft_net::socket::ListenAddress;
+use raft_net::{Identity, PeerAddress, Transport};
+use raft_storage::{LogStore, SnapshotStore, StorageError};
+use tokio::runtime::Handle;
+
+use crate::directory::{self, DiskReserve, Owner};
+use crate::error::StartError;
+use crate::membership::{self, ChangePolicy, InitialMember};
+use crate::replica::{EventSink, Observer, Threads, Unobserved};
+
+/// The settings of a node. The methods of the [`Builder`](crate::Builder) describe them.
+pub struct Settings {
+    /// The member's name.
+    pub name: String,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// Whether the node joins a running cluster instead of bootstrapping one.
+    pub joins: bool,
+    /// The election timeout.
+    pub election_timeout: Duration,
+    /// How much disk space is kept free.
+    pub disk_reserve: DiskReserve,
+    /// The settings of all connections to peers.
+    pub peer_options: Options,
+    pub(crate) token: String,
+    pub(crate) initial_members: Vec<InitialMember>,
+    pub(crate) stores_initial_member_names: bool,
+    pub(crate) advertised: Vec<String>,
+    /// With `None`, TLS is required if the node has certificates for peers.
+    pub(crate) listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
+    pub(crate) heartbeat_interval: Duration,
+    pub(crate) pre_vote: bool,
+    pub(crate) raft_limits: Limits,
+    pub(crate) forces_new_cluster: bool,
+    pub(crate) policy: ChangePolicy,
+    pub(crate) driver_limits: DriverLimits,
+    pub(crate) request_timeout: Duration,
+    pub(crate) max_command_bytes: usize,
+    pub(crate) threads: Threads,
+    pub(crate) log: LogLocation,
+    pub(crate) snapshot_store: Option<Arc<dyn SnapshotStore>>,
+    pub(crate) transport: Option<TransportFactory>,
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) names: &'static SettingNames,
+}
+
+/// Creates a transport from the identity of the node, the receiver of its events, and the runtime
+/// for its tasks.
+pub type TransportFactory =
+    Box<dyn FnOnce(Identity, EventSink, &Handle) -> io::Result<Arc<dyn Transport>> + Send>;
+
+/// Where a node keeps its log.
+#[derive(Default)]
+pub(crate) enum LogLocation {
+    /// In the data directory.
+    #[default]
+    Directory,
+    /// In memory, like the snapshots.
+    Memory,
+    /// In a store that the embedding program supplies.
+    Custom(Box<dyn LogStore>),
+}
+
+/// How messages refer to settings. A message that tells an operator what to change must use the
+/// names that the operator knows, such as the keys of the application's configuration file. Each
+/// field stands for the builder's method of the same name.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are named after the methods that document them")]
+pub struct SettingNames {
+    pub name: &'static str,
+    pub initial_members: &'static str,
+    pub advertise_peer: &'static str,
+    pub join_existing: &'static str,
+    pub force_new_cluster: &'static str,
+    pub peer_tls: &'static str,
+    pub catch_up_log_bytes: &'static str,
+    /// Describes how to add a member to a running cluster.
+    pub add_member: fn(&InitialMember) -> String,
+}
+
+impl SettingNames {
+    /// The default: the methods of the builder.
+    pub const BUILDER_METHODS: SettingNames = SettingNames {
+        name: "`Builder::name`",
+        initial_members: "`Builder::initial_members`",
+        advertise_peer: "`Builder::advertise_peer`",
+        join_existing: "`Builder::join_existing`",
+        force_new_cluster: "`Builder::force_new_cluster`",
+        peer_tls: "`Builder::peer_tls`",
+        catch_up_log_bytes: "`Builder::catch_up_log_bytes`",
+        add_member: |member| format!("`add_member` with {}", member.peer_urls.join(",")),
+    };
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        let config = Config::new(NodeId(1), raft_core::Incarnation(0));
+        Settings {
+            name: "default".to_owned(),
+            data_dir: PathBuf::from("default.balsa"),
+            token: "etcd-cluster".to_owned(),
+            initial_members: Vec::new(),
+            stores_initial_member_names: true,
+            advertised: Vec::new(),
+            listen_peer: Vec::new(),
+            peer_options: Options::default(),
+            election_timeout: config.election_timeout,
+            heartbeat_interval: config.heartbeat_interval,
+            pre_vote: true,
+            raft_limits: Limits { snapshot_entries: 100_000, ..Limits::default() },
+            joins: false,
+            forces_new_cluster: false,
+            policy: ChangePolicy::default(),
+            driver_limits: DriverLimits::default(),
+            request_timeout: Duration::from_secs(7),
+            max_command_bytes: 1536 * 1024,
+            names: &SettingNames::BUILDER_METHODS,
+            disk_reserve: DiskReserve::default(),
+            threads: Threads::default(),
+            log: LogLocation::Directory,
+            snapshot_store: None,
+            transport: None,
+            observer: Arc::new(Unobserved),
+        }
+    }
+}
+
+impl Settings {
+    /// The initial members. By default the node itself is the only one.
+    pub(crate) fn all_initial_members(&self) -> Vec<InitialMember> {
+        if !self.initial_members.is_empty() {
+            return self.initial_members.clone();
+        }
+        let peer_urls = vec!["http://localhost:2380".to_owned()];
+        vec![InitialMember { name: self.name.clone(), peer_urls }]
+    }
+
+    /// The initial position and membership of a new cluster.
+    pub(crate) fn bootstrap(&self) -> SnapshotMeta {
+        let mut initial_members = self.all_initial_members();
+        if !self.stores_initial_member_names {
+            initial_members.iter_mut().for_each(|initial_member| initial_member.name.clear());
+        }
+        membership::bootstrap(&initial_members, &self.token)
+    }
+
+    /// The ids and the members of a new cluster with these settings.
+    ///
+    /// # Errors
+    ///
+    /// If the initial members are invalid, or this node is not among them.
+    pub fn bootstrap_owner(&self) -> Result<Owner, StartError> {
+        let (own, bootstrap) = (self.own_initial_member()?, self.bootstrap());
+        let ids = bootstrap.membership.members.keys().copied();
+        if ids.len() != self.all_initial_members().len() {
+            let text = "two members of the initial cluster have the same peer URLs";
+            return Err(StartError::Config(text.to_owned()));
+        }
+        let cluster = membership::cluster_id(ids);
+        let node = membership::member_id(&own.peer_urls, &self.token);
+        Ok(Owner { node, cluster, bootstrap })
+    }
+
+    /// Whether the log is in the data directory, and not in memory or in a custom store.
+    pub fn has_log_in_data_dir(&self) -> bool {
+        matches!(self.log, LogLocation::Directory)
+    }
+
+    /// Whether the node has no log yet, so that a start needs the list of initial members.
+    ///
+    /// # Errors
+    ///
+    /// If the data directory cannot be read, or is empty although a new cluster is to be forced.
+    pub fn needs_initial_members(&self) -> Result<bool, StartError> {
+        let is_new = self.is_new()?;
+        if is_new && self.forces_new_cluster {
+            return Err(StartError::NotForced(format!(
+                "{} makes a cluster of what a member has, and {} is empty: name the data directory \
+                 of a member",
+                self.names.force_new_cluster,
+                self.data_dir.display()
+            )));
+        }
+        Ok(is_new)
+    }
+
+    /// Whether the node has no log yet.
+    fn is_new(&self) -> Result<bool, StorageError> {
+        Ok(match self.log {
+            LogLocation::Directory => directory::identify(&self.data_dir)?.is_none(),
+            LogLocation::Memory => true,
+            LogLocation::Custom(_) => false,
+        })
+    }
+
+    /// Checks that this node has certificates, if it needs them to reach an initial member.
+    pub(crate) fn check_peer_tls(&self) -> Result<(), StartError> {
+        let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
+        for url in self.initial_members.iter().flat_map(|initial_member| &initial_member.peer_urls)
+        {
+            if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
+                return Err(StartError::Config(format!(
+                    "{url} needs TLS between peers: set {}",
+                    self.names.peer_tls
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Validates the initial members, and returns this member among them.
+    pub(crate) fn own_initial_member(&self) -> Result<InitialMember, StartError> {
+        let initial_members = self.all_initial_members();
+        for initial_member in &initial_members {
+            let texts = initial_member.peer_urls.iter().chain([&initial_member.name]);
+            if texts.clone().any(|text| text.contains(char::is_control)) {
+                let name = &initial_member.name;
+                return Err(StartError::Config(format!(
+                    "member {name:?}: name and URLs must not hold control characters"
+                )));
+            }
+            if initial_member.peer_urls.is_empty() {
+                let name = &initial_member.name;
+                return Err(StartError::Config(format!("member {name:?} has no peer URL")));
+            }
+            for url in &initial_member.peer_urls {
+                url.parse::<PeerAddress>()?;
+            }
+        }
+        let is_own = |initial_member: &&InitialMember| initial_member.name == self.name;
+        let mut own = initial_members.iter().filter(is_own);
+        match (own.next(), own.next()) {
+            (Some(initial_member), None) => Ok(initial_member.clone()),
+            (None, _) => Err(StartError::Config(format!(
+                "{:?} is not among the members of the initial cluster",
+                self.name
+            ))),
+            (Some(_), Some(_)) => Err(StartError::Config(format!(
+                "{:?} is twice among the members of the initial cluster",
+                self.name
+            ))),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Makes a new cluster of one member after the majority is lost. This
+//! module has the checks and log messages; the [driver](raft_driver) changes the membership.
+//!
+//! Operators often leave the setting in a unit file or a manifest. At a later start it would remove
+//! the members that were added since then. So a file in the data directory records that a new cluster
+//! was made, and nothing is done while it exists. Only a start without the setting deletes the file.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use raft_core::{Membership, NodeId, SnapshotMeta};
+use raft_net::{Identity, member_label};
+use raft_storage::StorageError;
+use raft_storage::files::{Files as _, OsFiles};
+
+use super::join::ask_peers;
+use crate::error::StartError;
+use crate::membership::{self, peers};
+use crate::node::NodeHandle;
+use crate::runtime::NodeRuntime;
+use crate::settings::Settings;
+
+/// The file that records that a new cluster was made.
+const DONE: &str = "new-cluster-forced";
+
+/// Returns whether this start must make a new cluster, and logs which members will be removed.
+/// Without the setting, deletes the file that records an earlier new cluster. `found` is the end of
+/// the node's log with the membership there.
+///
+/// # Errors
+///
+/// If a majority of the members is running, since then nothing is lost.
+pub async fn begin(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    identity: &Identity,
+    found: &SnapshotMeta,
+) -> Result<bool, StartError> {
+    let (done, setting) = (settings.data_dir.join(DONE), settings.names.force_new_cluster);
+    if !settings.forces_new_cluster {
+        remove(&done).map_err(|error| failed("remove", &done, error))?;
+        return Ok(false);
+    }
+    if done.try_exists().map_err(|error| failed("look for", &done, error))? {
+        tracing::warn!(
+            "a new cluster was made of this member at an earlier start, and is not made again: \
+             remove {setting}. If the majority was lost once more, start once without \
+             it and then with it"
+        );
+        return Ok(false);
+    }
+    let SnapshotMeta { position, membership } = found;
+    if !membership.members.contains_key(&identity.node) {
+        // The driver rejects this with an error.
+        return Ok(true);
+    }
+    let is_other = |id| id != identity.node;
+    if !membership.members.keys().copied().any(is_other) {
+        record_done(&settings.data_dir)?;
+        return Ok(false);
+    }
+    let answered = match settings.transport {
+        Some(_) => Vec::new(),
+        None => ask_peers(runtime, settings, identity, peers(membership)).await,
+    };
+    let answered: Vec<NodeId> = answered.into_iter().map(|(id, _)| id).collect();
+    let runs = |id| !is_other(id) || answered.contains(&id);
+    if !answered.is_empty() && membership.has_quorum(runs) {
+        return Err(StartError::NotForced(format!(
+            "a majority of the members runs ({} answered), so nothing is lost: start without \
+             {setting}. If they are to be given up all the same, stop them first",
+            list(membership, |id| answered.contains(&id))
+        )));
+    }
+    tracing::warn!(
+        removed = list(membership, is_other),
+        last_entry = %position,
+        "a new cluster is made of this member alone. The other members are removed for good: \
+         their data is not used any more, and they come back only as new members with empty \
+         directories. Lost is what they acknowledged and this member's log does not hold; kept is \
+         all that it holds, acknowledged or not"
+    );
+    Ok(true)
+}
+
+/// Records that a new cluster was made, and waits until the other members are removed. From then on
+/// they are rejected if they return with their old data.
+pub async fn finish<R: Send + 'static>(
+    settings: &Settings,
+    node: &NodeHandle<R>,
+) -> Result<(), StartError> {
+    record_done(&settings.data_dir)?;
+    let ready = node.read_index().await;
+    ready.map_err(|error| StartError::NotForced(error.to_string()))?;
+    tracing::warn!(
+        "the new cluster is there: start without {} from now on",
+        settings.names.force_new_cluster
+    );
+    Ok(())
+}
+
+fn record_done(data_dir: &Path) -> Result<(), StorageError> {
+    let note = || {
+        let files = OsFiles::new(data_dir)?;
+        files.create(DONE)?.sync()?;
+        files.sync_dir("")
+    };
+    note().map_err(|error| failed("create", &data_dir.join(DONE), error))
+}
+
+/// The names and ids of the members for which `is_listed` is true.
+fn list(membership: &Membership, is_listed: impl Fn(NodeId) -> bool) -> String {
+    let members = membership::members(membership).into_iter().filter(|(id, _)| is_listed(*id));
+    let members = members.map(|(id, initial_member)| member_label(id, &initial_member.name));
+    members.collect::<Vec<_>>().join(", ")
+}
+
+fn remove(file: &Path) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn failed(operation: &'static str, file: &Path, error: io::Error) -> StorageError {
+    StorageError::io(operation, file.display().to_string(), error)
+}

@@ -1,0 +1,511 @@
+//! Finds out which cluster a node with an empty data directory belongs to.
+//!
+//! **Joining.** The cluster has computed the id of an added member. The new node asks the members
+//! in its settings for all members of the cluster, and finds itself by its peer URLs. As in etcd,
+//! its "initial members" must be exactly the current members; otherwise the node does not start. It
+//! begins without a membership, and gets one with the log entries or the snapshot.
+//!
+//! **Bootstrapping.** A member that was added to a cluster must be configured to join. Otherwise it
+//! would bootstrap a second cluster and wait for the other initial members forever. So a node asks
+//! them whether their cluster is already running: before it bootstraps one, and again while it waits
+//! for a leader, since they may have been unreachable at first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use raft_core::{Index, NodeId, SnapshotMeta};
+use raft_net::grpc::{
+    ClusterMembers, DialError, LostDataDirectory, Options, ask_about_lost_data_directory,
+    ask_members,
+};
+use raft_net::{Identity, Peer, PeerAddress};
+use tokio::net::lookup_host;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::directory::Owner;
+use crate::error::StartError;
+use crate::membership::{InitialMember, peers_of};
+use crate::replica::ReplicaHandle;
+use crate::runtime::NodeRuntime;
+use crate::settings::{SettingNames, Settings};
+
+/// Asks the other members for the id of this node. Returns it with all members.
+pub async fn find_own_id(
+    runtime: &Handle,
+    settings: &Settings,
+    own: &InitialMember,
+) -> Result<(Owner, ClusterMembers), StartError> {
+    let mut answers =
+        ask_initial_members(runtime, &settings.peer_options, &settings.initial_members, own);
+    let mut failures = Vec::new();
+    let mut mismatch = None;
+    while let Some(answer) = answers.join_next().await {
+        match answer {
+            Ok((Ok(reported), _)) => {
+                match find_own(runtime, &reported, &settings.initial_members, own).await {
+                    Ok(owner) => return Ok((owner, reported)),
+                    // Another member may have applied more entries.
+                    Err(why) => mismatch = Some(why),
+                }
+            }
+            Ok((Err(error), address)) => failures.push(format!("{}: {error}", address.url())),
+            Err(error) => failures.push(error.to_string()),
+        }
+    }
+    if let Some(why) = mismatch {
+        return Err(StartError::Join(format!("error validating peerURLs: {why}")));
+    }
+    failures.sort();
+    Err(StartError::Join(format!(
+        "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
+         the given URLs: {}",
+        if failures.is_empty() {
+            "no other member is given".to_owned()
+        } else {
+            failures.join("; ")
+        }
+    )))
+}
+
+/// Asks for the members of the cluster, at all addresses of the other initial members at the same time.
+pub fn ask_initial_members(
+    runtime: &Handle,
+    options: &Options,
+    initial_members: &[InitialMember],
+    own: &InitialMember,
+) -> JoinSet<(Result<ClusterMembers, DialError>, PeerAddress)> {
+    let mut answers = JoinSet::new();
+    let others = initial_members.iter().filter(|initial_member| initial_member.name != own.name);
+    for url in others.flat_map(|initial_member| &initial_member.peer_urls) {
+        // All URLs are valid: the settings were checked.
+        let Ok(address) = url.parse::<PeerAddress>() else { continue };
+        let options = options.clone();
+        let asking = async move { (ask_members(&options, &address).await, address) };
+        answers.spawn_on(asking, runtime);
+    }
+    answers
+}
+
+/// Finds this node among the members, which may know it by another host name. `given` are the
+/// members that the settings name.
+async fn find_own(
+    runtime: &Handle,
+    reported: &ClusterMembers,
+    given: &[InitialMember],
+    own: &InitialMember,
+) -> Result<Owner, String> {
+    let found = find_own_by(&ResolvedUrls::default(), reported, given, own);
+    if found.is_ok() || reported.members.len() != given.len() {
+        return found;
+    }
+    let known = reported.members.iter().flat_map(|member| &member.peer_urls);
+    let named = given.iter().flat_map(|initial_member| &initial_member.peer_urls);
+    let urls = known.chain(named).cloned().collect();
+    find_own_by(&ResolvedUrls::look_up(runtime, urls).await, reported, given, own)
+}
+
+/// Finds this node among the members that the cluster reported, and checks that the settings name
+/// exactly these members. URLs are equal if they lead to the same address in `resolved`.
+fn find_own_by(
+    resolved: &ResolvedUrls,
+    reported: &ClusterMembers,
+    given: &[InitialMember],
+    own: &InitialMember,
+) -> Result<Owner, String> {
+    if reported.members.is_empty() {
+        return Err("the member that was asked knows no members: ask again later".to_owned());
+    }
+    if reported.members.len() != given.len() {
+        return Err(format!(
+            "member count is unequal: the cluster has {} members at {}, and the settings name {}",
+            reported.members.len(),
+            reported
+                .members
+                .iter()
+                .map(|member| member.peer_urls.join(","))
+                .collect::<Vec<_>>()
+                .join("; "),
+            given.len()
+        ));
+    }
+    for member in &reported.members {
+        if !given
+            .iter()
+            .any(|initial_member| resolved.are_same(&initial_member.peer_urls, &member.peer_urls))
+        {
+            return Err(format!(
+                "PeerURLs: no match found for existing member ({:x}, {})",
+                member.id,
+                member.peer_urls.join(",")
+            ));
+        }
+    }
+    let is_own = |urls: &[String]| resolved.are_same(urls, &own.peer_urls);
+    let found = reported.members.iter().find(|member| is_own(&member.peer_urls));
+    let node = found.ok_or_else(|| {
+        format!("no member of the cluster is at {}: add it first", own.peer_urls.join(","))
+    })?;
+    Ok(Owner { node: node.id, cluster: reported.cluster, bootstrap: SnapshotMeta::default() })
+}
+
+/// The pause between two checks while an initial member waits for a leader.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Checks that a node can found its cluster: the initial members' list has its advertised addresses, and
+/// no other initial member belongs to a running cluster. `founding` has the ids of the new cluster and of
+/// this node in it.
+pub async fn check_bootstrap(
+    runtime: &Handle,
+    settings: &Settings,
+    own: &InitialMember,
+    founding: &Owner,
+) -> Result<(), StartError> {
+    if settings.joins {
+        return Ok(());
+    }
+    let advertised = &settings.advertised;
+    let urls = || advertised.iter().chain(&own.peer_urls).cloned().collect();
+    if !advertised.is_empty()
+        && !ResolvedUrls::default().are_same(advertised, &own.peer_urls)
+        && !ResolvedUrls::look_up(runtime, urls()).await.are_same(advertised, &own.peer_urls)
+    {
+        return Err(StartError::Config(format!(
+            "{} has {} at {}, but {} is {}, which is \
+             another address",
+            settings.names.initial_members,
+            own.name,
+            own.peer_urls.join(","),
+            settings.names.advertise_peer,
+            advertised.join(",")
+        )));
+    }
+    if settings.transport.is_some() {
+        return Ok(());
+    }
+    Bootstrap::new(settings, own.clone(), founding.clone()).check_no_running_cluster(runtime).await
+}
+
+/// The cluster that this node bootstraps.
+pub struct Bootstrap {
+    options: Options,
+    initial_members: Vec<InitialMember>,
+    own: InitialMember,
+    /// The ids of the new cluster and of this node in it.
+    owner: Owner,
+    names: &'static SettingNames,
+}
+
+impl Bootstrap {
+    pub fn new(settings: &Settings, own: InitialMember, owner: Owner) -> Bootstrap {
+        let (options, names) = (settings.peer_options.clone(), settings.names);
+        Bootstrap { options, initial_members: settings.initial_members.clone(), own, owner, names }
+    }
+
+    /// Logs an error while another cluster is running, until this one has committed an entry.
+    pub async fn watch_for_other_cluster<R: Send + 'static>(self, replica: ReplicaHandle<R>) {
+        let runtime = Handle::current();
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if replica.status().commit > Index::ZERO {
+                return;
+            }
+            if let Err(error) = self.check_no_running_cluster(&runtime).await {
+                tracing::error!(%error, "this member waits in vain");
+            }
+        }
+    }
+
+    async fn check_no_running_cluster(&self, runtime: &Handle) -> Result<(), StartError> {
+        let Bootstrap { options, initial_members, own, owner, names } = self;
+        let mut responses = ask_initial_members(runtime, options, initial_members, own);
+        while let Some(response) = responses.join_next().await {
+            if let Ok((Ok(reported), address)) = response
+                && let Some(first) = steps_before_joining(&reported, own, owner, names)
+            {
+                return Err(StartError::Join(format!(
+                    "the cluster {:x} runs already, as its member at {} reports: {first}start \
+                     this member with {}",
+                    reported.cluster,
+                    address.url(),
+                    names.join_existing
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns what an operator must do before this node can join the running cluster of the member
+/// that answered. `founding` has the ids of the cluster that this node would found, and of this
+/// node in it.
+///
+/// The text is empty if the running cluster already has a member at this node's URLs. This may even
+/// be the cluster that this node would found, if the node was removed and added again under a new
+/// id.
+///
+/// `None` if the cluster is not running yet, if it knows this node as one of its initial members, or if it
+/// has removed this node.
+fn steps_before_joining(
+    reported: &ClusterMembers,
+    own: &InitialMember,
+    founding: &Owner,
+    names: &SettingNames,
+) -> Option<String> {
+    if !reported.has_committed {
+        return None;
+    }
+    let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
+    match reported.members.iter().find(|member| is_own(&member.peer_urls)) {
+        Some(member) if (reported.cluster, member.id) == (founding.cluster, founding.node) => None,
+        Some(_) => Some(String::new()),
+        // This member was removed. [`check_unknown_to_peers`] reports that.
+        None if reported.cluster == founding.cluster => None,
+        None => Some(format!("add it ({}), then ", (names.add_member)(own))),
+    }
+}
+
+/// Whether the data directory can be cleared, because this node should join a running cluster. The
+/// caller has checked that the directory has no log entries. It belongs to a cluster that was never
+/// founded, because this node was started without being told to join, or to a member that was
+/// removed.
+pub async fn is_dir_abandoned(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    own: &InitialMember,
+    identity: &Identity,
+) -> bool {
+    if !settings.joins {
+        return false;
+    }
+    // Without an answer, the cluster of the directory may still be founded.
+    let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own).await else {
+        return false;
+    };
+    if !reported.has_committed || (joined.node, joined.cluster) == (identity.node, identity.cluster)
+    {
+        return false;
+    }
+    // The member that answered may be behind and report an earlier member at this URL. Then the
+    // directory may hold the vote of a new member that still waits for its first entries. So it is
+    // cleared only if a peer knows that its member was removed.
+    if joined.cluster == identity.cluster {
+        let answers = ask_peers(runtime, settings, identity, peers_of(&reported.members)).await;
+        if !answers.iter().any(|(_, directory)| directory.is_removed) {
+            return false;
+        }
+    }
+    tracing::warn!(
+        data_dir = %settings.data_dir.display(),
+        cluster = format!("{:x}", joined.cluster),
+        "the data directory holds no data, and belongs to a cluster that never came about or to a \
+         member that was removed; it is cleared, and this member joins the cluster that runs"
+    );
+    true
+}
+
+/// How long to wait for the answer of a peer about this node.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Refuses to start a node with an empty data directory if a peer knows it from before (docs/rules.md,
+/// rule 13) or knows that it was removed. Peers that cannot be reached would reject it later.
+pub async fn check_unknown_to_peers(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    identity: &Identity,
+    others: Vec<Peer>,
+) -> Result<(), StartError> {
+    if settings.transport.is_some() {
+        return Ok(());
+    }
+    for (responder, LostDataDirectory { storage_id, is_removed, .. }) in
+        ask_peers(runtime, settings, identity, others).await
+    {
+        if is_removed {
+            let (member, responder) = (identity.node.0, responder.0);
+            return Err(StartError::Removed {
+                member,
+                responder,
+                join_existing: settings.names.join_existing,
+            });
+        }
+        if let Some(recorded) = storage_id {
+            return Err(StartError::WasThereBefore {
+                member: identity.node,
+                recorded,
+                directory: settings.data_dir.display().to_string(),
+                responder,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Asks other members whether this one had another data directory before, and whether it was removed.
+/// Members that cannot be reached are left out.
+pub async fn ask_peers(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    identity: &Identity,
+    others: Vec<Peer>,
+) -> Vec<(NodeId, LostDataDirectory)> {
+    let mut answers = JoinSet::new();
+    for Peer { id, addresses, .. } in others.into_iter().filter(|peer| peer.id != identity.node) {
+        let (identity, options) = (*identity, settings.peer_options.clone());
+        let asking = async move {
+            let answer = timeout(
+                ANSWER_TIMEOUT,
+                ask_about_lost_data_directory(&identity, &options, id, &addresses),
+            )
+            .await;
+            Some((id, answer.ok()?.ok()?))
+        };
+        answers.spawn_on(asking, &runtime.handle());
+    }
+    answers.join_all().await.into_iter().flatten().collect()
+}
+
+/// How long host names are looked up. Some are known only after their machine has started.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts to look up a host name.
+const LOOKUP_RETRY: Duration = Duration::from_secs(1);
+
+/// The addresses that peer URLs lead to. Operators may name a member by its host name in one place
+/// and by its address in another. As in etcd, both are correct if they lead to the same address.
+#[derive(Debug, Default)]
+pub struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
+
+impl ResolvedUrls {
+    /// Looks up the hosts of URLs. One that is not found has no address.
+    pub async fn look_up(runtime: &Handle, urls: Vec<String>) -> ResolvedUrls {
+        // The caller may run on another runtime.
+        runtime.spawn(look_up(urls)).await.unwrap_or_default()
+    }
+
+    /// Whether two lists of URLs lead to the same addresses.
+    pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
+        let covers = |urls: &[String], others: &[String]| {
+            others.iter().all(|other| urls.iter().any(|url| self.is_same(url, other)))
+        };
+        one.len() == other.len() && covers(one, other) && covers(other, one)
+    }
+
+    fn is_same(&self, one: &str, other: &str) -> bool {
+        let overlap = || Some(!self.0.get(one)?.is_disjoint(self.0.get(other)?));
+        let has_same_scheme = one.split(':').next() == other.split(':').next();
+        one == other || (has_same_scheme && overlap().unwrap_or(false))
+    }
+}
+
+async fn look_up(urls: Vec<String>) -> ResolvedUrls {
+    let began = Instant::now();
+    let mut resolved = ResolvedUrls::default();
+    for url in urls {
+        // URLs of Unix sockets have no host.
+        let Some(("http" | "https", host)) = url.split_once("://") else { continue };
+        let addresses = loop {
+            let error = match lookup_host(host.trim_end_matches('/')).await {
+                Ok(addresses) => break addresses.collect(),
+                Err(error) => error,
+            };
+            tracing::warn!(url, %error, "the host of a peer URL is not found");
+            if began.elapsed() >= LOOKUP_TIMEOUT {
+                break BTreeSet::new();
+            }
+            tokio::time::sleep(LOOKUP_RETRY).await;
+        };
+        resolved.0.insert(url, addresses);
+    }
+    resolved
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_net::MemberStatus;
+
+    use super::*;
+
+    fn initial_member(name: &str, url: &str) -> InitialMember {
+        InitialMember { name: name.to_owned(), peer_urls: vec![url.to_owned()] }
+    }
+
+    /// Cluster 77 with members 1, 2 and so on at these URLs.
+    fn reported(urls: &[&str]) -> ClusterMembers {
+        let member = |(id, url): (u64, &&str)| MemberStatus {
+            id: NodeId(id),
+            name: String::new(),
+            peer_urls: vec![(*url).to_owned()],
+            client_urls: Vec::new(),
+            is_learner: false,
+        };
+        let members = (1..).zip(urls).map(member).collect();
+        ClusterMembers { cluster: 77, responder: NodeId(1), has_committed: true, members }
+    }
+
+    fn found(urls: &[&str]) -> Result<Owner, String> {
+        let given = [initial_member("a", "http://a:1"), initial_member("b", "http://b:1")];
+        find_own_by(&ResolvedUrls::default(), &reported(urls), &given, &given[0])
+    }
+
+    #[test]
+    fn a_node_finds_itself_by_its_urls() {
+        let owner = found(&["http://b:1", "http://a:1"]).expect("it is there");
+        assert_eq!((owner.node, owner.cluster), (NodeId(2), 77));
+        assert_eq!(owner.bootstrap, SnapshotMeta::default(), "it has no membership yet");
+    }
+
+    #[test]
+    fn settings_that_name_other_members_are_rejected() {
+        for (urls, why) in [
+            (&["http://b:1"][..], "member count is unequal"),
+            (&["http://b:1", "http://c:1"], "no match found for existing member (2, http://c:1)"),
+        ] {
+            let rejected = found(urls).expect_err(why);
+            assert!(rejected.contains(why), "{rejected}");
+        }
+    }
+
+    #[test]
+    fn an_initial_member_detects_a_running_cluster() {
+        let (own, names) = (initial_member("a", "http://a:1"), &SettingNames::BUILDER_METHODS);
+        let founding = |node, cluster| Owner {
+            node: NodeId(node),
+            cluster,
+            bootstrap: SnapshotMeta::default(),
+        };
+        let (with_own, without_own) =
+            (reported(&["http://b:1", "http://a:1"]), reported(&["http://b:1"]));
+        for (reported, founding, steps) in [
+            (&with_own, founding(2, 77), None),
+            // This node was added at the address of an initial member that was removed.
+            (&with_own, founding(5, 77), Some("")),
+            (&with_own, founding(5, 78), Some("")),
+            (&without_own, founding(5, 77), None),
+            (&without_own, founding(5, 78), Some("`add_member` with http://a:1")),
+        ] {
+            let found = steps_before_joining(reported, &own, &founding, names);
+            assert_eq!(found.is_some(), steps.is_some(), "{founding:?}");
+            assert!(found.unwrap_or_default().contains(steps.unwrap_or_default()));
+        }
+        let not_running = ClusterMembers { has_committed: false, ..without_own };
+        assert_eq!(steps_before_joining(&not_running, &own, &founding(5, 78), names), None);
+    }
+
+    fn urls(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_host_name_equals_its_address() {
+        let names = urls(&["http://localhost:1", "unix:///a"]);
+        let addresses = urls(&["unix:///a", "http://127.0.0.1:1"]);
+        assert!(!ResolvedUrls::default().are_same(&names, &addresses), "nothing was looked up");
+        let all = [names.clone(), addresses.clone()].concat();
+        let resolved = ResolvedUrls::look_up(&Handle::current(), all).await;
+        assert!(resolved.are_same(&names, &addresses));
+        assert!(!resolved.are_same(&names, &urls(&["http://127.0.0.1:2", "unix:///a"])));
+        assert!(!resolved.are_same(&names, &names[..1]));
+    }
+}

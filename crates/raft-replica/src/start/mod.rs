@@ -1,0 +1,496 @@
+//! Starting a node, in three steps between which the application does its own part.
+//!
+//! ```text
+//!   Builder::open     identify the data directory, ask the peers, open the log and the snapshots
+//!                       the application opens its state machine
+//!   Opened::run       start the replica and dial the peers
+//!                       the application builds what serves the calls of other members
+//!   Started::listen   open the peer port
+//! ```
+
+mod force_new_cluster;
+mod join;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::sync::Arc;
+
+use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta};
+use raft_net::grpc::{ApplicationService, GrpcTransport};
+use raft_net::listener::Encryption;
+use raft_net::socket::{BoundSocket, ListenAddress};
+use raft_net::tls::Tls;
+use raft_net::{Identity, MemberService};
+use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
+use tokio::runtime::Handle;
+
+use crate::directory::{self, Owner};
+use crate::error::StartError;
+use crate::membership::{self, InitialMember, peers, peers_of};
+use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, RunningNode};
+use crate::replica::Replica;
+use crate::runtime::NodeRuntime;
+use crate::settings::{LogLocation, Settings};
+use raft_driver::recovery::{Stores, install_newest_snapshot};
+use raft_driver::{DriverConfig, Found};
+
+/// The log that is kept for members that are catching up has at most the size of the disk divided
+/// by this number.
+const CATCH_UP_DIVISOR: u64 = 4;
+
+/// A node whose log and snapshots are open. Its state is not open yet.
+pub struct Opened {
+    /// The settings.
+    pub settings: Settings,
+    /// The node's threads for tasks and for blocking work.
+    pub runtime: NodeRuntime,
+    /// The ids of the node and its cluster.
+    pub owner: Owner,
+    /// A random number, from which a new directory gets its id.
+    pub seed: u64,
+    /// This node's name and URLs in the list of initial members.
+    own: InitialMember,
+    identity: Identity,
+    /// The id of the log's directory; `None` for a log store that the embedding program supplied.
+    storage_id: Option<u64>,
+    sockets: PeerSockets,
+    log: Box<dyn LogStore>,
+    snapshots: Arc<dyn SnapshotStore>,
+}
+
+/// A node whose replica runs, and whose peer port is not open yet.
+pub struct Started<R> {
+    /// The node.
+    pub node: RunningNode<R>,
+    /// What the node found when it started.
+    pub report: StartReport,
+    settings: Settings,
+    sockets: PeerSockets,
+    own: InitialMember,
+    owner: Owner,
+    /// Whether this start makes a new cluster of this member alone.
+    is_forced: bool,
+}
+
+/// What a node found when it started, for the application's log.
+#[derive(Debug)]
+pub struct StartReport {
+    /// The peer URLs of this node, separated by commas; `None` until it has a membership.
+    pub peer_urls: Option<String>,
+    /// The addresses of the peer port, separated by commas.
+    pub listens_for_peers: String,
+    /// The last entry that the state machine had applied.
+    pub applied: Index,
+    /// The extent of the log, and what recovery did.
+    pub found: Found,
+}
+
+/// Identifies the data directory, asks the peers about this node, and opens log and snapshots.
+pub(crate) async fn open(
+    mut settings: Settings,
+    runtime: NodeRuntime,
+) -> Result<Opened, StartError> {
+    settings.initial_members = settings.all_initial_members();
+    let mut own = settings.own_initial_member()?;
+    settings.check_peer_tls()?;
+    // The incarnation identifies this run of the process.
+    let (incarnation, seed) = (Incarnation(random()?), random()?);
+    let is_new = settings.needs_initial_members()?;
+    let (owner, others) = match is_new && settings.joins {
+        true => {
+            let (owner, reported) = join::find_own_id(&runtime.handle(), &settings, &own).await?;
+            (owner, peers_of(&reported.members))
+        }
+        false => {
+            let owner = identify_owner(&settings)?;
+            let others = peers(&owner.bootstrap.membership);
+            (owner, others)
+        }
+    };
+    let mut identity =
+        Identity { cluster: owner.cluster, node: owner.node, incarnation, storage_id: 0 };
+    let sockets = PeerSockets::bind(&settings)?;
+    if is_new {
+        let handle = runtime.handle();
+        let (bootstrap_check, peer_check) = tokio::join!(
+            join::check_bootstrap(&handle, &settings, &own, &owner),
+            join::check_unknown_to_peers(&runtime, &settings, &identity, others)
+        );
+        bootstrap_check.and(peer_check)?;
+    }
+
+    let location = std::mem::take(&mut settings.log);
+    let is_in_memory = matches!(location, LogLocation::Memory);
+    let (log, storage_id) = match location {
+        LogLocation::Directory => {
+            let (data_dir, owner) = (settings.data_dir.clone(), owner.clone());
+            let open = move || directory::open_log(&data_dir, &owner, seed);
+            let (log, storage_id) = runtime.blocking(open).await?;
+            (log, Some(storage_id))
+        }
+        LogLocation::Memory => {
+            let log = MemoryLog::open(&MemoryLogDisk::new(), owner.bootstrap.clone());
+            (Box::new(log) as Box<dyn LogStore>, Some(seed))
+        }
+        LogLocation::Custom(log) => (log, None),
+    };
+    if storage_id.is_some() && directory::is_just_restored(&settings.data_dir)? {
+        check_restored_members(&settings, log.recovered().log.membership(), identity.node)?;
+        directory::use_restored(&settings.data_dir)?;
+    }
+    let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
+    let first_membership = log.recovered().log.membership();
+    if is_unused
+        && !settings.stores_initial_member_names
+        && first_membership.members.contains_key(&owner.node)
+    {
+        // Discovery runs only for an empty directory. Its result is needed until there is a cluster.
+        let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
+            let name = if id == owner.node { own.name.clone() } else { peer_urls.join(",") };
+            InitialMember { name, peer_urls }
+        };
+        settings.initial_members =
+            membership::members(first_membership).into_iter().map(named).collect();
+        own = settings.own_initial_member()?;
+    }
+    if is_unused && !is_new && join::is_dir_abandoned(&runtime, &settings, &own, &identity).await {
+        // The directory has no entries, and belongs to a cluster that was never founded or to a
+        // removed member. Clear it, and begin again as a new member.
+        drop((log, sockets));
+        directory::clear(&settings.data_dir)?;
+        return Box::pin(open(settings, runtime)).await;
+    }
+    // A log store that the embedding program supplied has no id, so the id of the member takes its
+    // place.
+    identity.storage_id = storage_id.unwrap_or(identity.node.0);
+    let snapshots = match settings.snapshot_store.take() {
+        Some(snapshots) => snapshots,
+        None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
+        None => {
+            let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
+            runtime.blocking(move || directory::open_snapshots(&data_dir, reserve)).await?
+        }
+    };
+    Ok(Opened {
+        settings,
+        runtime,
+        owner,
+        seed,
+        own,
+        identity,
+        storage_id,
+        sockets,
+        log,
+        snapshots,
+    })
+}
+
+impl Opened {
+    /// The initial position and membership of a new state.
+    pub fn bootstrap(&self) -> SnapshotMeta {
+        // If the log still begins at index 0, it has the membership that the node began with. That
+        // membership is empty for a node that joined a cluster.
+        let recovered = &self.log.recovered().log;
+        let bootstrap = match recovered.base().index {
+            Index::ZERO => recovered.meta_at(Index::ZERO),
+            _ => None,
+        };
+        bootstrap.unwrap_or_else(|| self.owner.bootstrap.clone())
+    }
+
+    /// Limits the log kept for members that are catching up to a fraction of the disk.
+    pub fn limit_catch_up_log(&mut self, disk_bytes: Option<u64>) {
+        if let Some(disk_bytes) = disk_bytes {
+            let catch_up_bytes = &mut self.settings.raft_limits.catch_up_bytes;
+            *catch_up_bytes = (*catch_up_bytes).min(disk_bytes / CATCH_UP_DIVISOR);
+        }
+    }
+
+    /// Starts the replica with its state machine, and dials the peers.
+    ///
+    /// `member_names` returns the names that the state has for members, for log messages. It is
+    /// called when the state is complete, before any entry is applied to it.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`].
+    pub async fn run<S: StateMachine>(
+        self,
+        machine: S,
+        records: Arc<dyn MemberRecords>,
+        member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
+    ) -> Result<Started<S::Reply>, StartError> {
+        let Opened { mut settings, runtime, owner, own, identity, storage_id, sockets, .. } = self;
+        let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
+        let install =
+            move || install_newest_snapshot(&mut stores).map(|installed| (stores, installed));
+        let (stores, installed) = runtime.blocking(install).await?;
+        if let Some(SnapshotMeta { position, .. }) = installed {
+            tracing::info!(%position, "the state was read from the newest snapshot");
+        }
+        let mut config = driver_config(&settings, &identity, storage_id);
+        let is_forced =
+            force_new_cluster::begin(&runtime, &settings, &identity, &members_found(&stores))
+                .await?;
+        config.force_new_cluster = is_forced;
+        let (applied, mut names) = (stores.machine.applied().position.index, member_names()?);
+        names.insert(identity.node, settings.name.clone());
+        let observer = Arc::new(NodeObserver::new(names, &settings));
+        let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
+        let start = move || Replica::start(&config, stores, &threads, replica_observer);
+        let (replica, found) = runtime.blocking(start).await?;
+        let membership = replica.handle().status().membership;
+        let members = membership::members(&membership);
+        let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
+        let report =
+            StartReport { peer_urls, listens_for_peers: sockets.to_string(), applied, found };
+
+        let net = match create_transport(&mut settings, identity, &sockets, &replica, &runtime) {
+            Ok(net) => net,
+            Err(error) => {
+                // The threads have the files open until they end.
+                replica.stop().await;
+                drop(replica);
+                runtime.end().await;
+                return Err(error);
+            }
+        };
+        let handle = Arc::new(NodeHandle {
+            replica: replica.handle(),
+            runtime: runtime.handle(),
+            timeout: settings.request_timeout,
+            member: identity.node,
+            cluster: identity.cluster,
+            policy: settings.policy,
+            change_lock: tokio::sync::Mutex::new(()),
+            transport: net.grpc(),
+            peer_options: settings.peer_options.clone(),
+            records,
+        });
+        if let Some(transport) = net.transport() {
+            replica.connect(Arc::clone(&transport));
+            observer.connect(transport, &replica.handle().status().membership);
+        }
+        let node = RunningNode { replica, handle, observer, net, runtime };
+        Ok(Started { node, report, settings, sockets, own, owner, is_forced })
+    }
+}
+
+impl<R: Send + 'static> Started<R> {
+    /// The settings.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Opens the peer port. This comes last, since calls on it are checked against the members.
+    /// `application` serves the calls that the applications of other members make.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`]. The node has ended then.
+    pub async fn listen(
+        self,
+        application: Option<Arc<dyn ApplicationService>>,
+    ) -> Result<RunningNode<R>, StartError> {
+        let Started { node, settings, sockets, own, owner, is_forced, .. } = self;
+        let listening = async {
+            if is_forced {
+                force_new_cluster::finish(&settings, &node.handle).await?;
+            }
+            if let Net::Grpc(transport) = &node.net {
+                let (runtime, tls) = (node.runtime.handle(), settings.peer_options.tls.as_ref());
+                let members = NodeMemberService(Arc::downgrade(&node.handle));
+                sockets.serve(transport, tls, members, application, &runtime)?;
+                let bootstrap = join::Bootstrap::new(&settings, own, owner);
+                runtime.spawn(bootstrap.watch_for_other_cluster(node.replica.handle()));
+            }
+            Ok(())
+        };
+        match listening.await {
+            Ok(()) => Ok(node),
+            Err(error) => {
+                // The threads have the files open until they end.
+                node.replica.stop().await;
+                node.close().await;
+                Err(error)
+            }
+        }
+    }
+}
+
+/// The node and cluster that the data directory belongs to. For a new directory they are computed from
+/// the settings.
+fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
+    let founding = settings.bootstrap_owner()?;
+    let found = match settings.log {
+        LogLocation::Directory => directory::identify(&settings.data_dir)?,
+        LogLocation::Memory | LogLocation::Custom(_) => None,
+    };
+    Ok(match found {
+        Some(found) => Owner { node: found.node, cluster: found.cluster, ..founding },
+        None => founding,
+    })
+}
+
+/// Rejects the first start of a restored directory if the settings name other members than the
+/// restore did. Later starts ignore these settings, since members change. Without this check,
+/// three directories that were restored without the initial members would run as three clusters.
+fn check_restored_members(
+    settings: &Settings,
+    restored: &Membership,
+    own: NodeId,
+) -> Result<(), StartError> {
+    let restored = membership::members(restored);
+    let given =
+        membership::members(&membership::bootstrap(&settings.initial_members, "").membership);
+    let is_same = given.len() == restored.len()
+        && given
+            .values()
+            .all(|initial_member| restored.values().any(|other| other == initial_member))
+        && restored.get(&own).is_some_and(|own| own.name == settings.name);
+    // A single initial member is the default, for a start without a list of members.
+    if given.len() == 1 || is_same {
+        return Ok(());
+    }
+    let describe = |initial_member: &InitialMember| {
+        format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
+    };
+    Err(StartError::Config(format!(
+        "{} was restored for the member {} of {}, but {} and {} say otherwise: \
+         correct them, or delete the directory and restore it with these settings",
+        settings.data_dir.display(),
+        restored.get(&own).map_or("", |own| &own.name),
+        restored.values().map(describe).collect::<Vec<_>>().join(","),
+        settings.names.name,
+        settings.names.initial_members
+    )))
+}
+
+/// The last position and membership of this node. They are those of the log, or those of the state
+/// if a crash interrupted the installation of a snapshot: then the state will replace the log.
+fn members_found<S: StateMachine>(stores: &Stores<S>) -> SnapshotMeta {
+    if stores.machine.install_unfinished() {
+        return stores.machine.applied();
+    }
+    let log = &stores.log.recovered().log;
+    SnapshotMeta { position: log.last(), membership: log.membership().clone() }
+}
+
+fn driver_config(
+    settings: &Settings,
+    identity: &Identity,
+    storage_id: Option<u64>,
+) -> DriverConfig {
+    let mut raft = Config::new(identity.node, identity.incarnation);
+    raft.election_timeout = settings.election_timeout;
+    raft.heartbeat_interval = settings.heartbeat_interval;
+    raft.pre_vote = settings.pre_vote;
+    raft.limits = settings.raft_limits.clone();
+    let limits = settings.driver_limits.clone();
+    DriverConfig { storage_id, limits, ..DriverConfig::new(raft) }
+}
+
+/// Creates the transport.
+fn create_transport<R: Send + 'static>(
+    settings: &mut Settings,
+    identity: Identity,
+    sockets: &PeerSockets,
+    replica: &Replica<R>,
+    runtime: &NodeRuntime,
+) -> Result<Net, StartError> {
+    let failed = |error| StartError::System { what: "the transport cannot be started", error };
+    if let Some(factory) = settings.transport.take() {
+        let transport = factory(identity, replica.events(), &runtime.handle());
+        return Ok(Net::Other(transport.map_err(failed)?));
+    }
+    if sockets.is_empty() {
+        return Ok(Net::Alone);
+    }
+    let (options, events) = (settings.peer_options.clone(), replica.events());
+    let transport = GrpcTransport::new(&runtime.handle(), identity, options, events);
+    Ok(Net::Grpc(Arc::new(transport)))
+}
+
+/// A random number from the operating system, such as the seed of a new data directory's id.
+///
+/// # Errors
+///
+/// If the system has none.
+pub fn random() -> Result<u64, StartError> {
+    let failed = |error| StartError::System {
+        what: "the system gives no random numbers",
+        error: io::Error::other(error),
+    };
+    getrandom::u64().map_err(failed)
+}
+
+/// How many connections of peers may wait to be accepted.
+const BACKLOG: u32 = 128;
+
+/// Sockets that are bound to the addresses for peers. They do not listen until the node can answer,
+/// so peers that connect are rejected and know that the node is down. Otherwise they would wait for
+/// a restarting leader before they elect another one.
+struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
+
+impl PeerSockets {
+    /// Binds the sockets. There are none if the embedding program supplied the transport.
+    pub fn bind(settings: &Settings) -> Result<PeerSockets, StartError> {
+        if settings.transport.is_some() {
+            return Ok(PeerSockets(Vec::new()));
+        }
+        if settings.listen_peer.is_empty() && settings.initial_members.len() > 1 {
+            let text = "a node with peers needs an address to listen for them";
+            return Err(StartError::Config(text.to_owned()));
+        }
+        let has_tls = settings.peer_options.tls.is_some();
+        let default = if has_tls { Encryption::Required } else { Encryption::Off };
+        let bind = |(address, encryption): &(ListenAddress, Option<Encryption>)| {
+            let encryption = encryption.unwrap_or(default);
+            let bound =
+                address.bind().and_then(|socket| Ok((socket.address()?, socket, encryption)));
+            bound.map_err(|error| StartError::Listen { address: address.clone(), error })
+        };
+        let bound: Result<Vec<_>, StartError> = settings.listen_peer.iter().map(bind).collect();
+        bound.map(PeerSockets)
+    }
+
+    /// Whether there are no sockets.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Listens and serves the connections of peers.
+    pub fn serve<R: Send + 'static>(
+        self,
+        transport: &GrpcTransport,
+        tls: Option<&Tls>,
+        service: NodeMemberService<R>,
+        application: Option<Arc<dyn ApplicationService>>,
+        runtime: &Handle,
+    ) -> Result<(), StartError> {
+        let service: Arc<dyn MemberService> = Arc::new(service);
+        let _entered = runtime.enter();
+        for (address, socket, encryption) in self.0 {
+            let listener = socket.listen(BACKLOG).and_then(|plain| plain.with_tls(tls, encryption));
+            let served = listener.and_then(|listener| {
+                transport.serve(listener, Arc::clone(&service), application.clone())
+            });
+            served.map_err(|error| StartError::Listen { address, error })?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for PeerSockets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_empty() {
+            return f.write_str("nowhere");
+        }
+        let addresses: Vec<String> =
+            self.0.iter().map(|(address, ..)| address.to_string()).collect();
+        f.write_str(&addresses.join(","))
+    }
+}

@@ -1,0 +1,85 @@
+//! Tests of the limit of pending calls, and of their deadlines.
+
+use std::time::{Duration, Instant};
+
+use raft_driver::request::{NotDone, RequestError, Unknown};
+use raft_replica::{CallError, Ending};
+use testkit::journal::command;
+
+use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, until, write, write_while_log_hangs};
+
+/// How many calls may be pending at the same time.
+const MAX_CALLS: u64 = 4;
+/// How many times the test reaches this limit.
+const ROUNDS: u64 = 1_000;
+
+#[tokio::test]
+async fn calls_above_the_limit_are_rejected_until_others_are_answered() {
+    let mut node = TestNode::new();
+    node.config.limits.admitted_requests = MAX_CALLS;
+    let (replica, handle) = node.start_as_leader().await;
+    for round in 0..ROUNDS {
+        let texts = (0..MAX_CALLS).map(|number| format!("{round}-{number}"));
+        let mut writes = write_while_log_hangs(&node, &handle, texts).await;
+        assert_eq!(handle.pending_calls(), MAX_CALLS, "round {round}");
+        match write(&handle, "one too many").await {
+            Err(CallError::TooMany(rejected)) => assert_eq!(rejected.requests, MAX_CALLS),
+            other => panic!("round {round}: there are too many calls, but {other:?}"),
+        }
+        let rejected = in_time("a rejection", handle.read_index(TIMEOUT)).await;
+        assert!(matches!(rejected, Err(CallError::TooMany(_))), "round {round}: {rejected:?}");
+        // One client stops waiting. Its call must still end, and then it no longer counts.
+        let abandoned = writes.remove((round % MAX_CALLS) as usize);
+        abandoned.abort();
+        node.log_faults.writes.unblock();
+        for write in writes {
+            write.await.expect("the client does not panic").expect("the write is done");
+        }
+        until("the call of the client that left has ended", || handle.pending_calls() == 0).await;
+    }
+    let texts = node.texts();
+    assert_eq!(texts.len() as u64, MAX_CALLS * ROUNDS, "exactly the admitted calls are done");
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+#[tokio::test]
+async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    node.log_faults.writes.block();
+    let timeout = Duration::from_millis(150);
+    let began = Instant::now();
+    let late = in_time("the write", handle.write(FORMAT, command("late"), timeout)).await;
+    let took = began.elapsed();
+    let unknown = CallError::Request(RequestError::Unknown(Unknown::TimedOut));
+    assert_eq!(late, Err(unknown), "the write may still be done");
+    assert!(took >= timeout, "it ended before its deadline, after {took:?}");
+    assert!(took < TIMEOUT / 4, "it waited for the disk: {took:?}");
+    assert_eq!(handle.pending_calls(), 0, "it is answered");
+
+    node.log_faults.writes.unblock();
+    write(&handle, "after").await.expect("the disk goes on");
+    assert_eq!(node.texts(), ["late", "after"], "it was done after all");
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+#[tokio::test]
+async fn without_a_leader_every_call_is_answered_by_its_deadline() {
+    let mut node = TestNode::with_voters(3);
+    let replica = node.start();
+    let handle = replica.handle();
+    let timeout = Duration::from_millis(100);
+    let began = Instant::now();
+    let write = in_time("the write", handle.write(FORMAT, command("a"), timeout)).await;
+    let read = in_time("the read", handle.read_index(timeout)).await;
+    assert!(began.elapsed() < TIMEOUT / 4, "it took {:?}", began.elapsed());
+    for error in [write.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
+        let expected = matches!(
+            error,
+            CallError::Request(RequestError::NotDone(NotDone::NoLeader | NotDone::TimedOut))
+        );
+        assert!(expected, "without a leader nothing is done: {error}");
+    }
+    assert_eq!(handle.pending_calls(), 0);
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}

@@ -1,0 +1,131 @@
+//! Tests of a worker that fails or panics. The replica must end with the reason, and answer all
+//! clients.
+
+use raft_core::Change;
+use raft_driver::Fatal;
+use raft_driver::request::{NotDone, RequestError};
+use raft_replica::{CallError, Ending, Replica, ReplicaHandle};
+use testkit::journal::Reply;
+
+use crate::support::faulty_log::WriteOutcome;
+use crate::support::faulty_machine::{FAIL, PANIC};
+use crate::support::{
+    TIMEOUT, TestNode, UNKNOWN, in_time, thread_layouts, until, write, write_while_log_hangs,
+};
+
+#[tokio::test]
+async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknown() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let known: Vec<String> = (0..20).map(|number| format!("known {number}")).collect();
+    for text in &known {
+        write(&handle, text).await.expect("the disk works");
+    }
+    let lost = (0..20).map(|number| format!("lost {number}"));
+    let writes = write_while_log_hangs(&node, &handle, lost).await;
+    node.log_faults.set_write_outcome(WriteOutcome::Failed);
+    node.log_faults.writes.unblock();
+
+    for write in writes {
+        assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
+    }
+    let ending = ended(&replica, &handle).await;
+    assert!(matches!(&ending, Ending::Failed(fatal) if matches!(**fatal, Fatal::Log(_))));
+    assert!(ending.to_string().contains("repair the disk"), "{ending}");
+    drop((replica, handle));
+
+    node.restart();
+    let (replica, handle) = node.start_as_leader().await;
+    in_time("the read", handle.read_index(TIMEOUT)).await.expect("the disk works again");
+    let texts = node.texts();
+    assert!(texts.starts_with(&known), "all that was acknowledged is there: {texts:?}");
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+#[tokio::test]
+async fn a_failed_write_of_the_state_ends_the_replica() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let texts = [FAIL, "after it"].map(str::to_owned);
+    let writes = write_while_log_hangs(&node, &handle, texts).await;
+    node.log_faults.writes.unblock();
+    for write in writes {
+        assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
+    }
+    let ending = ended(&replica, &handle).await;
+    assert!(matches!(ending, Ending::Failed(fatal) if matches!(*fatal, Fatal::State(_))));
+}
+
+#[tokio::test]
+async fn a_panic_of_the_state_machine_ends_the_replica_on_any_thread() {
+    for threads in thread_layouts() {
+        let mut node = TestNode::new();
+        node.threads = threads.clone();
+        let (replica, handle) = node.start_as_leader().await;
+        write(&handle, "before").await.expect("nothing is wrong yet");
+        let writes: Vec<_> = [PANIC, "after it", "last"]
+            .map(|text| {
+                let handle = handle.clone();
+                tokio::spawn(async move { write(&handle, text).await })
+            })
+            .into();
+        for write in writes {
+            let error =
+                write.await.expect("the client does not panic").expect_err("the replica has ended");
+            assert!(says_that_it_ended(error), "{threads:?}: {error}");
+        }
+        let ending = ended(&replica, &handle).await;
+        let is_expected =
+            matches!(&ending, Ending::Panicked(message) if message.contains("as the test wants"));
+        assert!(is_expected, "{threads:?}: {ending}");
+    }
+}
+
+#[tokio::test]
+async fn a_panic_of_the_log_ends_the_replica_on_any_thread() {
+    for threads in thread_layouts() {
+        let mut node = TestNode::new();
+        node.threads = threads.clone();
+        let (replica, handle) = node.start_as_leader().await;
+        write(&handle, "before").await.expect("nothing is wrong yet");
+        node.log_faults.set_write_outcome(WriteOutcome::Panic);
+        let error = write(&handle, "lost").await.expect_err("the replica has ended");
+        assert_eq!(error, UNKNOWN, "{threads:?}");
+        let ending = ended(&replica, &handle).await;
+        assert!(matches!(ending, Ending::Panicked(_)), "{threads:?}: {ending}");
+    }
+}
+
+#[tokio::test]
+async fn the_write_of_a_client_that_stops_waiting_is_done() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let writes = write_while_log_hangs(&node, &handle, ["left".to_owned()]).await;
+    writes.iter().for_each(|write| write.abort());
+    node.log_faults.writes.unblock();
+    until("the call is answered", || handle.pending_calls() == 0).await;
+    write(&handle, "after").await.expect("it goes on");
+    assert_eq!(node.texts(), ["left", "after"], "both writes are done");
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+/// Waits until the replica has ended, and checks that it rejects all later calls.
+async fn ended(replica: &Replica<Reply>, handle: &ReplicaHandle<Reply>) -> Ending {
+    let ending = in_time("it ends", replica.wait()).await;
+    let late = CallError::Request(RequestError::NotDone(NotDone::Stopping));
+    assert_eq!(write(handle, "late").await, Err(late));
+    assert_eq!(in_time("a late read", handle.read_index(TIMEOUT)).await, Err(late));
+    let change = Change::LeaveJoint;
+    assert_eq!(
+        in_time("a late change", handle.change_membership(change, TIMEOUT)).await,
+        Err(late)
+    );
+    let transferred = handle.transfer_leadership(None, TIMEOUT);
+    assert_eq!(in_time("a late transfer", transferred).await, Err(late));
+    ending
+}
+
+/// Whether this is one of the errors of a replica that has ended.
+fn says_that_it_ended(error: CallError) -> bool {
+    error == UNKNOWN || error == CallError::Request(RequestError::NotDone(NotDone::Stopping))
+}

@@ -1,0 +1,120 @@
+//! Tests of the Raft worker, which is run by any thread that has input for it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use raft_core::{Incarnation, NodeId};
+use raft_driver::queues::Notice;
+use raft_net::{HandshakeError, TransportEvent};
+use raft_replica::{Ending, Observer, ReplicaHandle};
+use testkit::journal::{Reply, command};
+
+use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, thread_layouts, until, write};
+
+/// The longest time of a call. If its input were lost, the call would take longer.
+const MAX_CALL: Duration = Duration::from_secs(5);
+
+/// A thread may add input at the moment when another thread ends its run of the worker. If this
+/// input were lost, the call would wait for the next timer, which is far away here.
+#[tokio::test]
+async fn no_call_is_lost_when_many_threads_add_input() {
+    for threads in thread_layouts() {
+        for clients in [1, 2, 3, 8, 40] {
+            let mut node = TestNode::new();
+            node.threads = threads.clone();
+            node.config.raft.heartbeat_interval = TIMEOUT / 4;
+            let (replica, handle) = node.start_as_leader().await;
+            let callers: Vec<_> = (0..clients)
+                .map(|client| {
+                    let handle = handle.clone();
+                    let runtime =
+                        tokio::runtime::Builder::new_current_thread().enable_all().build();
+                    let runtime = runtime.expect("a runtime can be started");
+                    thread::spawn(move || {
+                        for number in 0..400 / clients {
+                            runtime.block_on(async {
+                                let text = command(&format!("{client}-{number}"));
+                                handle.write(FORMAT, text, MAX_CALL).await.expect("in time");
+                                handle.read_index(MAX_CALL).await.expect("in time");
+                            });
+                        }
+                    })
+                })
+                .collect();
+            for caller in callers {
+                let joined = tokio::task::spawn_blocking(move || caller.join()).await;
+                joined.expect("it is waited for").expect("each call was answered");
+            }
+            assert_eq!(node.texts().len(), 400 / clients * clients, "{threads:?}");
+            assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");
+        }
+    }
+}
+
+/// A thread that runs the worker checks for new input after each run. After some runs it leaves
+/// the rest to the worker's own thread.
+#[tokio::test]
+async fn input_that_arrives_during_a_run_is_handled_after_it() {
+    let mut node = TestNode::new();
+    let chain = Arc::new(Chain { left: AtomicU64::new(50), handle: OnceLock::new() });
+    node.observer = chain.clone();
+    node.config.raft.heartbeat_interval = TIMEOUT / 4;
+    let (replica, handle) = node.start_as_leader().await;
+    chain.handle.set(handle.clone()).unwrap_or_else(|_| panic!("it is set once"));
+    let began = Instant::now();
+    handle.deliver(rejected());
+    until("the chain ends", || chain.left.load(Ordering::SeqCst) == 0).await;
+    assert!(began.elapsed() < MAX_CALL, "it waited for a timer: {:?}", began.elapsed());
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+/// Delivers a new event each time that the last one is handled, `left` times.
+struct Chain {
+    left: AtomicU64,
+    handle: OnceLock<ReplicaHandle<Reply>>,
+}
+
+impl Observer for Chain {
+    fn notice(&self, notice: &Notice) {
+        if matches!(notice, Notice::PeerRejected { .. })
+            && self.left.fetch_sub(1, Ordering::SeqCst) > 1
+            && let Some(handle) = self.handle.get()
+        {
+            handle.deliver(rejected());
+        }
+    }
+}
+
+/// An event that only causes a notice to the observer.
+fn rejected() -> TransportEvent {
+    let error = HandshakeError::Cluster { expected: 1, found: 2 };
+    TransportEvent::Rejected { peer: NodeId(2), by_peer: false, error }
+}
+
+/// The worker may run on a thread of the transport or of a client. This thread must survive the
+/// panic.
+#[tokio::test]
+async fn a_panic_of_the_raft_worker_ends_the_replica_and_not_the_thread_that_ran_it() {
+    let mut node = TestNode::new();
+    node.observer = Arc::new(PanickingObserver);
+    let (replica, handle) = node.start_as_leader().await;
+    write(&handle, "before").await.expect("it leads");
+    handle.deliver(rejected());
+    match in_time("it ends", replica.wait()).await {
+        Ending::Panicked(message) => assert_eq!(message, "a panic for this test"),
+        other => panic!("it ended with another reason: {other}"),
+    }
+    // The replica ignores later events.
+    handle.deliver(TransportEvent::PeerGone { peer: NodeId(2), incarnation: Incarnation(1) });
+    write(&handle, "after").await.expect_err("there is no leader");
+}
+
+struct PanickingObserver;
+
+impl Observer for PanickingObserver {
+    fn notice(&self, notice: &Notice) {
+        assert!(!matches!(notice, Notice::PeerRejected { .. }), "a panic for this test");
+    }
+}

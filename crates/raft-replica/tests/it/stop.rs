@@ -1,0 +1,149 @@
+//! Tests of the stop of a replica. Every client must get an answer, and the answer must be
+//! right.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use raft_driver::request::RequestError;
+use raft_replica::{CallError, Ending, ReplicaHandle};
+use testkit::journal::Reply;
+
+use crate::support::{
+    TIMEOUT, TestNode, UNKNOWN, in_time, thread_layouts, until, write, write_while_log_hangs,
+};
+
+const CLIENTS: usize = 8;
+/// How many writes are acknowledged before the stop.
+const ACKNOWLEDGED: usize = 200;
+
+/// The answers that a client got: its acknowledged writes, and the write that failed.
+struct ClientAnswers {
+    acknowledged: Vec<String>,
+    failed: (String, CallError),
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_answers_are_right_when_a_replica_stops_under_load() {
+    for threads in thread_layouts() {
+        let mut node = TestNode::new();
+        node.threads = threads.clone();
+        for start in 0..3 {
+            let (replica, handle) = node.start_as_leader().await;
+            let count = Arc::new(AtomicUsize::new(0));
+            let clients: Vec<_> = (0..CLIENTS)
+                .map(|client| {
+                    let (handle, count) = (handle.clone(), count.clone());
+                    let name = format!("{start}-{client}");
+                    tokio::spawn(async move { write_until_error(&name, &handle, &count).await })
+                })
+                .collect();
+            until("enough is written", || count.load(Ordering::SeqCst) >= ACKNOWLEDGED).await;
+            let ending = in_time("it stops", replica.stop()).await;
+            assert!(matches!(ending, Ending::Stopped), "{threads:?}: {ending}");
+            let mut answers = Vec::new();
+            for client in clients {
+                answers.push(
+                    in_time("a client has its answer", client)
+                        .await
+                        .expect("the client does not panic"),
+                );
+            }
+            drop((replica, handle));
+            node.restart();
+            check(&mut node, &answers).await;
+        }
+    }
+}
+
+/// Writes one text after the other until one fails.
+async fn write_until_error(
+    name: &str,
+    handle: &ReplicaHandle<Reply>,
+    count: &AtomicUsize,
+) -> ClientAnswers {
+    let mut acknowledged = Vec::new();
+    loop {
+        let text = format!("{name}-{}", acknowledged.len());
+        match write(handle, &text).await {
+            Ok((_, reply)) => {
+                assert_eq!(reply.text, text, "the reply is that to this command");
+                acknowledged.push(text);
+                count.fetch_add(1, Ordering::SeqCst);
+            }
+            Err(error) => return ClientAnswers { acknowledged, failed: (text, error) },
+        }
+    }
+}
+
+/// Restarts the replica and compares its state with the answers of the clients.
+async fn check(node: &mut TestNode, answers: &[ClientAnswers]) {
+    let (replica, handle) = node.start_as_leader().await;
+    in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");
+    let texts = node.texts();
+    let times = |text: &String| texts.iter().filter(|found| *found == text).count();
+    for ClientAnswers { acknowledged, failed: (text, error) } in answers {
+        for text in acknowledged {
+            assert_eq!(times(text), 1, "{text} was acknowledged");
+        }
+        match error {
+            CallError::Request(RequestError::NotDone(_)) => {
+                assert_eq!(times(text), 0, "{text}: {error}");
+            }
+            CallError::Request(RequestError::Unknown(_)) => assert!(times(text) <= 1, "{text}"),
+            CallError::TooMany(_) => panic!("{text}: {error}"),
+        }
+    }
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+    drop((replica, handle));
+    node.restart();
+}
+
+#[tokio::test]
+async fn the_applied_state_is_durable_after_a_stop() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    write(&handle, "kept").await.expect("it leads");
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+    drop((replica, handle));
+    node.restart();
+    let replica = node.start();
+    assert_eq!(node.texts(), ["kept"], "the state has it before the log is read");
+    replica.stop().await;
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_a_hanging_disk_and_answers_all_clients() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let texts = ["first", "second"].map(str::to_owned);
+    let writes = write_while_log_hangs(&node, &handle, texts).await;
+    let stopped = tokio::spawn(async move { replica.stop().await });
+    // All tasks of this test run on one thread, so the stop has begun after this call.
+    tokio::task::yield_now().await;
+    assert!(!stopped.is_finished(), "it waits for the disk");
+    node.log_faults.writes.unblock();
+    for write in writes {
+        let result = write.await.expect("the client does not panic");
+        assert!(result.is_ok() || result == Err(UNKNOWN), "{result:?}");
+    }
+    let ending = in_time("it stops", stopped).await.expect("nothing panics");
+    assert!(matches!(ending, Ending::Stopped), "{ending}");
+}
+
+#[tokio::test]
+async fn a_dropped_replica_ends_and_answers_its_clients() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let writes = write_while_log_hangs(&node, &handle, ["waits".to_owned()]).await;
+    drop(replica);
+    node.log_faults.writes.unblock();
+    for write in writes {
+        let result = write.await.expect("the client does not panic");
+        assert!(result.is_ok() || result == Err(UNKNOWN), "{result:?}");
+    }
+    let late = in_time("late", async {
+        while write(&handle, "late").await.is_ok() {}
+        write(&handle, "later").await
+    });
+    assert!(late.await.is_err(), "it accepts no more writes");
+}

@@ -1,0 +1,176 @@
+//! Shared code of the replica tests: a node whose disks survive restarts and can fail.
+
+pub mod faulty_log;
+pub mod faulty_machine;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta};
+use raft_driver::DriverConfig;
+use raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
+use raft_driver::recovery::Stores;
+use raft_driver::request::{RequestError, Unknown};
+use raft_replica::{CallError, Observer, Replica, ReplicaHandle, Threads, Unobserved};
+use raft_storage::memory::{MemoryDisk, MemoryState};
+use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::testing::{Outage, SimFiles};
+use testkit::journal::{Journal, Reply, SPACES, command};
+use tokio::task::JoinHandle;
+
+use faulty_log::{FaultyLog, LogFaults};
+use faulty_machine::FaultyMachine;
+
+/// The longest time that a test waits for something.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The version of the journal's commands.
+pub const FORMAT: u8 = 1;
+
+/// The answer to a write.
+pub type Written = Result<(Position, Reply), CallError>;
+
+/// The answer to a write whose outcome is unknown because the node ends.
+pub const UNKNOWN: CallError = CallError::Request(RequestError::Unknown(Unknown::Stopping));
+
+/// Node 1: its settings, and its disks, which survive restarts.
+pub struct TestNode {
+    pub config: DriverConfig,
+    pub threads: Threads,
+    /// Receives all notices of the replica.
+    pub observer: Arc<dyn Observer>,
+    /// The faults of the disk of the log. They end with a restart.
+    pub log_faults: Arc<LogFaults>,
+    bootstrap: SnapshotMeta,
+    log: SimFiles,
+    snapshots: SimFiles,
+    state: MemoryDisk,
+    /// The state of the running replica.
+    current_state: Option<Arc<MemoryState>>,
+    starts: u64,
+}
+
+impl TestNode {
+    /// New disks; node 1 is the only voter.
+    pub fn new() -> TestNode {
+        TestNode::with_voters(1)
+    }
+
+    /// New disks; node 1 is one of `voters` voters.
+    pub fn with_voters(voters: u64) -> TestNode {
+        let mut raft = Config::new(NodeId(1), Incarnation(0));
+        // A leader steps down if its disk hangs for two election timeouts (docs/rules.md, rule 12).
+        // The tests let disks hang, so the timeout is long. A single voter does not wait for it.
+        raft.election_timeout = TIMEOUT / 2;
+        TestNode {
+            config: DriverConfig::new(raft),
+            threads: Threads::default(),
+            observer: Arc::new(Unobserved),
+            log_faults: Arc::default(),
+            bootstrap: SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId))),
+            log: SimFiles::new(1),
+            snapshots: SimFiles::new(2),
+            state: MemoryDisk::with_seed(3),
+            current_state: None,
+            starts: 0,
+        }
+    }
+
+    /// Starts the replica.
+    pub fn start(&mut self) -> Replica<Reply> {
+        self.starts += 1;
+        self.config.raft.incarnation = Incarnation(self.starts);
+        let mut segments = SegmentsConfig::new(NodeId(1), 1, self.starts, self.bootstrap.clone());
+        segments.segment_bytes = 64 * 1024;
+        let log = SegmentLog::open(Arc::new(self.log.clone()), segments).expect("the log opens");
+        let state = Arc::new(MemoryState::open(&self.state, &SPACES).expect("the state opens"));
+        self.current_state = Some(state.clone());
+        let snapshots = FileSnapshots::open(Arc::new(self.snapshots.clone()));
+        let stores = Stores {
+            log: Box::new(FaultyLog { inner: log, faults: self.log_faults.clone() }),
+            machine: FaultyMachine(Journal::open(state, self.bootstrap.clone())),
+            snapshots: Arc::new(snapshots.expect("the snapshots open")),
+        };
+        let observer = self.observer.clone();
+        let (replica, _) = Replica::start(&self.config, stores, &self.threads, observer)
+            .expect("the replica starts");
+        replica
+    }
+
+    /// Starts the replica and waits until it is the leader.
+    pub async fn start_as_leader(&mut self) -> (Replica<Reply>, ReplicaHandle<Reply>) {
+        let replica = self.start();
+        let handle = replica.handle();
+        let mut leadership = handle.leadership();
+        let leads = leadership.wait_for(|now| now.role == RoleName::Leader);
+        in_time("it leads", leads).await.expect("the replica runs");
+        (replica, handle)
+    }
+
+    /// Simulates a loss of power: unsynced data is lost, and all faults end. The replica must
+    /// have ended before.
+    pub fn restart(&mut self) {
+        self.log = self.log.restart(Outage::PowerLoss);
+        self.snapshots = self.snapshots.restart(Outage::PowerLoss);
+        self.state.restart();
+        self.log_faults = Arc::default();
+    }
+
+    /// All texts in the state machine, in order.
+    pub fn texts(&self) -> Vec<String> {
+        let state = self.current_state.clone().expect("it was started");
+        let texts = Journal::open(state, self.bootstrap.clone()).texts();
+        texts.into_iter().map(|(_, text)| text).collect()
+    }
+}
+
+/// Several ways to distribute the workers over threads. In the first two, the log worker has
+/// its own thread.
+pub fn thread_layouts() -> Vec<Threads> {
+    let threads =
+        |groups: &[&[Worker]]| Threads(groups.iter().map(|group| group.to_vec()).collect());
+    vec![
+        Threads::default(),
+        threads(&[&[Raft, Apply], &[Log], &[Fetch], &[Snapshot]]),
+        threads(&[&[Raft], &[Log, Apply, Fetch, Snapshot]]),
+        threads(&[&[Raft, Log, Apply, Fetch, Snapshot]]),
+    ]
+}
+
+/// Writes a text.
+pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
+    in_time("the write is answered", handle.write(FORMAT, command(text), TIMEOUT)).await
+}
+
+/// Lets the disk of the log hang and writes the texts in this order. Returns when all of them
+/// are waiting for the disk.
+pub async fn write_while_log_hangs(
+    node: &TestNode,
+    handle: &ReplicaHandle<Reply>,
+    texts: impl IntoIterator<Item = String>,
+) -> Vec<JoinHandle<Written>> {
+    node.log_faults.writes.block();
+    let mut writes = Vec::new();
+    for text in texts {
+        let before = handle.status().last.index;
+        let own_handle = handle.clone();
+        writes.push(tokio::spawn(async move { write(&own_handle, &text).await }));
+        until("the write is in the log", || handle.status().last.index > before).await;
+    }
+    writes
+}
+
+/// Waits for something, for at most [`TIMEOUT`].
+pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let done = tokio::time::timeout(TIMEOUT, future).await;
+    done.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"))
+}
+
+/// Waits until the condition is true.
+pub async fn until(what: &str, is_true: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_true() {
+        assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+        tokio::time::sleep(Duration::from_micros(200)).await;
+    }
+}

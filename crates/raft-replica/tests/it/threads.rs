@@ -1,0 +1,72 @@
+//! Tests that the workers can be distributed over threads in any way.
+
+use raft_driver::Worker;
+use raft_replica::{Ending, Threads};
+
+use crate::support::{
+    TIMEOUT, TestNode, in_time, thread_layouts, until, write, write_while_log_hangs,
+};
+
+#[tokio::test]
+async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
+    for threads in thread_layouts() {
+        let mut node = TestNode::new();
+        node.threads = threads.clone();
+        let mut written = Vec::new();
+        for start in 0..3 {
+            let (replica, handle) = node.start_as_leader().await;
+            for number in 0..40 {
+                let text = format!("{start}-{number}");
+                let (position, reply) = write(&handle, &text).await.expect("it leads");
+                assert_eq!(reply.text, text, "{threads:?}");
+                written.push(text);
+                let read = in_time("the read", handle.read_index(TIMEOUT)).await.expect("it leads");
+                assert!(read >= position.index, "{threads:?}: a read shows what was written");
+                assert_eq!(node.texts(), written, "{threads:?}");
+            }
+            assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");
+            drop((replica, handle));
+            node.restart();
+        }
+    }
+}
+
+#[tokio::test]
+async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
+    for threads in thread_layouts() {
+        let mut node = TestNode::new();
+        node.threads = threads;
+        let (replica, handle) = node.start_as_leader().await;
+        for round in 0..3 {
+            let before = node.log_faults.idle_calls();
+            write(&handle, &format!("{round}")).await.expect("it leads");
+            until("the idle log is called", || node.log_faults.idle_calls() > before).await;
+        }
+        replica.stop().await;
+    }
+}
+
+/// By default the Raft worker and the log worker have their own threads, so that Raft continues
+/// while the disk hangs.
+#[tokio::test]
+async fn the_only_voter_serves_reads_while_its_disk_hangs() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    let writes = write_while_log_hangs(&node, &handle, ["hangs".to_owned()]).await;
+    in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");
+    node.log_faults.writes.unblock();
+    for write in writes {
+        write.await.expect("the client does not panic").expect("the write is done");
+    }
+    assert!(matches!(replica.stop().await, Ending::Stopped));
+}
+
+#[test]
+fn each_worker_needs_exactly_one_thread() {
+    assert!(thread_layouts().iter().all(Threads::is_complete));
+    let none_for_fetch = vec![vec![Worker::Raft, Worker::Log], vec![Worker::Apply]];
+    assert!(!Threads(none_for_fetch).is_complete());
+    let mut two_for_raft = Threads::default();
+    two_for_raft.0.push(vec![Worker::Raft]);
+    assert!(!two_for_raft.is_complete());
+}
