@@ -5,7 +5,6 @@
 use std::error::Error;
 use std::fmt::Display;
 
-use etcd_client::Error as ClientError;
 use tonic::{Code, ConnectError, Status};
 
 /// The error of a server that did not process the request.
@@ -113,15 +112,6 @@ impl Failure {
     /// The message, or an empty text.
     pub fn message(&self) -> &str {
         self.message.as_deref().unwrap_or_default()
-    }
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Failure {
-        match error {
-            ClientError::GRpcStatus(status) => Failure::from(status),
-            other => Failure::new(Exit::Error, other),
-        }
     }
 }
 

@@ -329,14 +329,6 @@ fn push_char(bytes: &mut Vec<u8>, code: u32) -> Option<()> {
     Some(())
 }
 
-/// The end of the range of all keys with a prefix. `None` if the range has no end.
-pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

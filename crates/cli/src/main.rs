@@ -14,6 +14,7 @@ mod connection;
 mod failure;
 mod go;
 mod print;
+mod request;
 mod settings;
 mod terminal;
 mod usage;

@@ -2,22 +2,22 @@
 
 use std::ffi::OsString;
 
-use etcd_client::Channel;
+use bytes::Bytes;
 use prost::Message;
 use proto::authpb::{Permission, UserAddOptions, permission};
 use proto::etcdserverpb::{self as wire, auth_client::AuthClient};
 use tonic::Status;
 
-use super::{bad_arguments, bytes, header, print_help, print_response};
+use super::{bad_arguments, bytes, print_help, print_response};
 use crate::args::{AuthCommand, Globals, RoleCommand, UserCommand};
-use crate::connection::{RequestKind, Servers};
+use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::Failure;
-use crate::go::prefix_end;
 use crate::print::{AuthAnswer, AuthContent, Output, Response, permitted_keys};
+use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::settings::Settings;
 use crate::terminal;
 
-type Api = AuthClient<Channel>;
+type Api = AuthClient<Connection>;
 
 /// Runs a subcommand of `auth`.
 ///
@@ -211,19 +211,18 @@ fn keys(
 ) -> Result<Permission, Failure> {
     let key = bytes(key);
     let range_end = match (rest.first(), prefix, from_key) {
-        (None, false, false) => Ok(Vec::new()),
+        (None, false, false) => Ok(Bytes::new()),
         (Some(end), false, false) => Ok(bytes(end)),
-        (None, true, false) => Ok(prefix_end(&key).unwrap_or_else(|| vec![0])),
-        (None, false, true) => Ok(vec![0]),
+        (None, true, false) => Ok(prefix_end(&key)),
+        (None, false, true) => Ok(UNBOUNDED),
         (None, true, true) => Err("--from-key and --prefix flags are mutually exclusive"),
         (Some(_), true, _) => Err("unexpected endkey argument with --prefix flag"),
         (Some(_), false, true) => Err("unexpected endkey argument with --from-key flag"),
     };
-    let key = if key.is_empty() { vec![0] } else { key };
     Ok(Permission {
         perm_type: 0,
-        key: key.into(),
-        range_end: range_end.map_err(bad_arguments)?.into(),
+        key: range_start(&key),
+        range_end: range_end.map_err(bad_arguments)?,
     })
 }
 
@@ -269,7 +268,7 @@ impl Session {
         request: Q,
     ) -> Result<A, Failure> {
         let asked = self.servers.request(self.kind, async |connection| {
-            Ok(method(&mut Api::new(connection.channel), request.clone()).await?.into_inner())
+            Ok(method(&mut Api::new(connection), request.clone()).await?.into_inner())
         });
         asked.await
     }
@@ -298,7 +297,7 @@ impl Session {
         let protobuf = response.encode_to_vec();
         // The header is the first field of all responses, and the only one of this type.
         let first = wire::AuthEnableResponse::decode(&protobuf[..]).unwrap_or_default();
-        let answer = AuthAnswer { header: first.header.map(header), content, protobuf };
+        let answer = AuthAnswer { header: first.header, content, protobuf };
         print_response(&Response::Auth(answer), self.output)
     }
 }

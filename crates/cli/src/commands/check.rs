@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd_client::{CompactionOptions, DeleteOptions, GetOptions};
+use bytes::Bytes;
+use proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
@@ -17,6 +20,7 @@ use crate::args::{CheckArgs, CheckCommand, CheckLoad, Globals};
 use crate::connection::{RequestKind, Servers, fetch_page, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::quote;
+use crate::request::get_prefix;
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};
 
@@ -152,10 +156,10 @@ fn find<'a>(loads: &'a [Load; 4], name: &str) -> Result<&'a Load, Failure> {
 /// after the command that it names, as in etcdctl.
 async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Result<(), Failure> {
     let found = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
-        let options = GetOptions::new().with_prefix().with_limit(1).with_keys_only();
-        Ok(connection.kv().get(prefix, Some(options)).await?)
+        let request = RangeRequest { limit: 1, keys_only: true, ..get_prefix(prefix.as_bytes()) };
+        Ok(connection.kv().range(request).await?.into_inner())
     });
-    if found.await?.kvs().is_empty() {
+    if found.await?.kvs.is_empty() {
         return Ok(());
     }
     let quoted = quote(prefix.as_bytes());
@@ -171,19 +175,23 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
 async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> {
     let settings = Settings { command_timeout: CLEANUP_TIME, ..settings.clone() };
     let mut servers = Servers::new(&settings, &settings.endpoints)?;
+    let list =
+        RangeRequest { limit: DELETED_KEYS, keys_only: true, ..get_prefix(prefix.as_bytes()) };
     loop {
-        let options = GetOptions::new().with_prefix().with_keys_only().with_limit(DELETED_KEYS);
         let page = servers.request(RequestKind::Read, async |connection| {
-            Ok(connection.kv().get(prefix, Some(options.clone())).await?.0)
+            Ok(connection.kv().range(list.clone()).await?.into_inner())
         });
         let page = page.await?;
         let Some(last) = page.kvs.last() else {
             return Ok(page.header.map_or(0, |header| header.revision));
         };
-        let end = [last.key.as_slice(), b"\0"].concat();
+        let delete = DeleteRangeRequest {
+            key: prefix.to_owned().into(),
+            range_end: [&last.key[..], b"\0"].concat().into(),
+            prev_kv: false,
+        };
         let deleted = servers.request(RequestKind::Repeatable, async |connection| {
-            let options = DeleteOptions::new().with_range(end.clone());
-            Ok(connection.kv().delete(prefix, Some(options)).await?)
+            Ok(connection.kv().delete_range(delete.clone()).await?)
         });
         deleted.await?;
     }
@@ -193,8 +201,7 @@ async fn compact(settings: &Settings, revision: i64) -> Result<(), Failure> {
     let settings = Settings { command_timeout: CLEANUP_TIME, ..settings.clone() };
     terminal::print(format!("Compacting with revision {revision}\n").as_bytes())?;
     run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-        let options = CompactionOptions::new().with_physical();
-        Ok(connection.kv().compact(revision, Some(options)).await?)
+        Ok(connection.kv().compact(CompactionRequest { revision, physical: true }).await?)
     })
     .await?;
     terminal::print(format!("Compacted with revision {revision}\n").as_bytes())
@@ -206,8 +213,8 @@ async fn defragment(settings: &Settings) -> Result<(), Failure> {
         let name = quote(endpoint.as_bytes());
         terminal::print(format!("Defragmenting {name}\n").as_bytes())?;
         let endpoint = std::slice::from_ref(endpoint);
-        run_request(&settings, endpoint, RequestKind::Maintenance, async |mut connection| {
-            Ok(connection.client.defragment().await?)
+        run_request(&settings, endpoint, RequestKind::Maintenance, async |connection| {
+            Ok(connection.maintenance().defragment(DefragmentRequest {}).await?)
         })
         .await?;
         terminal::print(format!("Defragmented {name}\n").as_bytes())?;
@@ -240,7 +247,7 @@ async fn resident_memory(settings: &Settings, when: &str) -> Result<f64, Failure
 struct Writers {
     prefix: String,
     key_bytes: usize,
-    value: Vec<u8>,
+    value: Bytes,
     idle: Vec<Servers>,
     busy: JoinSet<Written>,
     /// The number of keys for which a request was sent.
@@ -278,7 +285,7 @@ impl Writers {
         Ok(Writers {
             prefix: prefix.to_owned(),
             key_bytes,
-            value: vec![0; value_bytes],
+            value: vec![0; value_bytes].into(),
             idle: idle?,
             busy: JoinSet::new(),
             sent: 0,
@@ -322,12 +329,13 @@ impl Writers {
             self.complete(written);
         }
         let Some(mut client) = self.idle.pop() else { return };
-        let (key, value) = (self.key(), self.value.clone());
+        let request =
+            PutRequest { key: self.key().into(), value: self.value.clone(), ..Default::default() };
         self.sent += 1;
         self.busy.spawn_local(async move {
             let began = Instant::now();
             let put = client.request(RequestKind::Write, async |connection| {
-                connection.kv().put(key.clone(), value.clone(), None).await?;
+                connection.kv().put(request.clone()).await?;
                 Ok(())
             });
             let outcome = put.await;

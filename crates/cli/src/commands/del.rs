@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use etcd_client::DeleteOptions;
+use proto::etcdserverpb::DeleteRangeRequest;
 
-use super::{Range, bad_arguments, parse_range, print_response};
+use super::{bad_arguments, parse_range, print_response};
 use crate::args::{DelArgs, Globals};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::Failure;
@@ -21,14 +21,14 @@ const CANCEL_PAUSE: Duration = Duration::from_secs(2);
 /// # Errors
 /// The arguments are wrong, or the server rejects.
 pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
-    let (key, options) = request(args)?;
+    let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            Ok(connection.kv().delete(key.clone(), Some(options.clone())).await?)
+            Ok(connection.kv().delete_range(request.clone()).await?.into_inner())
         })
         .await?;
-    print_response(&Response::Del(response.0), settings.output)
+    print_response(&Response::Del(response), settings.output)
 }
 
 /// The key and the options for these arguments. For a range without the flag `--range`, prints a
@@ -36,28 +36,16 @@ pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The key is missing, there are too many arguments, or flags contradict each other.
-pub fn request(args: &DelArgs) -> Result<(Vec<u8>, DeleteOptions), Failure> {
+pub fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
     let usage = "del command needs one argument as key and an optional argument as range_end";
     if args.words.len() > 2 {
         return Err(bad_arguments(usage));
     }
-    let (key, range) = parse_range(&args.words, args.prefix, args.from_key, usage)?;
-    let mut options = DeleteOptions::new();
-    options = match range {
-        Range::Key => options,
-        Range::To(end) => {
-            if !args.range {
-                warn(&key, &end);
-            }
-            options.with_range(end)
-        }
-        Range::Prefix => options.with_prefix(),
-        Range::From => options.with_from_key(),
-    };
-    if args.prev_kv {
-        options = options.with_prev_key();
+    let (key, range_end) = parse_range(&args.words, args.prefix, args.from_key, usage)?;
+    if args.words.len() == 2 && !args.range {
+        warn(&key, &range_end);
     }
-    Ok((key, options))
+    Ok(DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
 }
 
 fn warn(key: &[u8], end: &[u8]) {

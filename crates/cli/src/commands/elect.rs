@@ -1,7 +1,12 @@
 //! `elect`: takes part in an election, or shows who leads.
 
-use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbResponseHeader, PbWatchResponse};
-use etcd_client::{EventType, GetOptions, SortOrder, SortTarget, WatchOptions};
+use bytes::Bytes;
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchResponse,
+};
+use proto::mvccpb::KeyValue;
+use proto::mvccpb::event::EventType;
 
 use super::process::EndSignals;
 use super::queue::{Contender, interrupted, lost};
@@ -11,6 +16,7 @@ use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure};
 use crate::print::Response;
+use crate::request::get_prefix;
 use crate::settings::Settings;
 
 /// The time in seconds after which another process can lead if this one dies.
@@ -78,22 +84,28 @@ async fn campaign(
 
 /// Prints each leader, and each value that it publishes.
 async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
-    let prefix = [name, b"/"].concat();
+    let first = RangeRequest {
+        sort_target: SortTarget::Create.into(),
+        sort_order: SortOrder::Ascend.into(),
+        limit: 1,
+        ..get_prefix(&[name, b"/"].concat())
+    };
     let mut servers = Servers::new(settings, &settings.endpoints)?;
     loop {
-        let first = GetOptions::new()
-            .with_prefix()
-            .with_sort(SortTarget::Create, SortOrder::Ascend)
-            .with_limit(1);
         let found = servers.request_until_answered(RequestKind::Read, async |connection| {
-            Ok(connection.kv().get(prefix.clone(), Some(first.clone())).await?.0)
+            Ok(connection.kv().range(first.clone()).await?.into_inner())
         });
         let found = found.await?;
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         let Some(leader) = found.kvs.into_iter().next() else {
             // Nobody leads: wait for the next change of the election's keys, and read them again.
-            let options = WatchOptions::new().with_prefix();
-            let mut watcher = Watcher::new(settings, prefix.clone(), options, revision + 1)?;
+            let request = WatchCreateRequest {
+                key: first.key.clone(),
+                range_end: first.range_end.clone(),
+                start_revision: revision + 1,
+                ..Default::default()
+            };
+            let mut watcher = Watcher::new(settings, request)?;
             check(&watcher.next().await?)?;
             continue;
         };
@@ -104,8 +116,9 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints the values that a leader publishes, until it does not lead any more.
-async fn follow(settings: &Settings, key: Vec<u8>, revision: i64) -> Result<(), Failure> {
-    let mut watcher = Watcher::new(settings, key, WatchOptions::new(), revision)?;
+async fn follow(settings: &Settings, key: Bytes, start_revision: i64) -> Result<(), Failure> {
+    let request = WatchCreateRequest { key, start_revision, ..Default::default() };
+    let mut watcher = Watcher::new(settings, request)?;
     loop {
         let response = watcher.next().await?;
         if response.compact_revision > 0 {
@@ -125,15 +138,15 @@ async fn follow(settings: &Settings, key: Vec<u8>, revision: i64) -> Result<(), 
 
 fn print(
     settings: &Settings,
-    header: Option<PbResponseHeader>,
-    leader: PbKeyValue,
+    header: Option<ResponseHeader>,
+    leader: KeyValue,
 ) -> Result<(), Failure> {
-    let response = PbRangeResponse { header, kvs: vec![leader], ..PbRangeResponse::default() };
+    let response = RangeResponse { header, kvs: vec![leader], ..RangeResponse::default() };
     print_response(&Response::Get(response), settings.output)
 }
 
 /// Returns an error if the server has ended the watch for another reason than a compaction.
-fn check(response: &PbWatchResponse) -> Result<(), Failure> {
+fn check(response: &WatchResponse) -> Result<(), Failure> {
     match response.canceled && response.compact_revision == 0 {
         true => {
             Err(Failure::new(Exit::Error, "elect: observer lost")

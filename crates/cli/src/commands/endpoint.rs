@@ -1,7 +1,9 @@
 //! `endpoint health|status|hashkv`: queries each endpoint separately.
 
-use etcd_client::proto::PbAlarmMember;
-use etcd_client::{AlarmAction, AlarmType};
+use proto::etcdserverpb::alarm_request::AlarmAction;
+use proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, HashKvRequest, RangeRequest, StatusRequest,
+};
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
@@ -60,8 +62,8 @@ pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
 
 async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failure> {
     let asked = query_all(settings, endpoints, async |settings, endpoint| {
-        run_request(settings, endpoint, RequestKind::Read, async |mut connection| {
-            Ok(connection.client.status().await?.0)
+        run_request(settings, endpoint, RequestKind::Read, async |connection| {
+            Ok(connection.maintenance().status(StatusRequest {}).await?.into_inner())
         })
         .await
     });
@@ -86,7 +88,7 @@ async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
 async fn hash(settings: &Settings, endpoints: Vec<String>, revision: i64) -> Result<(), Failure> {
     let asked = query_all(settings, endpoints, async move |settings, endpoint| {
         run_request(settings, endpoint, RequestKind::Read, async |connection| {
-            Ok(connection.client.maintenance_client().hash_kv(revision).await?.0)
+            Ok(connection.maintenance().hash_kv(HashKvRequest { revision }).await?.into_inner())
         })
         .await
     });
@@ -159,11 +161,12 @@ async fn query_all<T: 'static>(
 /// show what it rejects.
 async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     let started = Instant::now();
-    let outcome = run_request(settings, endpoint, RequestKind::Read, async |mut connection| {
+    let outcome = run_request(settings, endpoint, RequestKind::Read, async |connection| {
         read(&connection).await?;
         let took = started.elapsed();
-        let alarms = connection.client.alarm(AlarmAction::Get, AlarmType::None, None).await;
-        Ok((took, alarms.map(|response| response.0.alarms)))
+        let request = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
+        let alarms = connection.maintenance().alarm(request).await;
+        Ok((took, alarms.map(|response| response.into_inner().alarms)))
     })
     .await;
     let endpoint = endpoint.concat();
@@ -189,13 +192,14 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
 /// Reads a key. Any key will do. A missing permission is no error, since checking it needs a quorum
 /// too.
 async fn read(connection: &Connection) -> Result<(), Failure> {
-    match connection.kv().get("health", None).await.map_err(Failure::from) {
+    let request = RangeRequest { key: "health".into(), ..Default::default() };
+    match connection.kv().range(request).await.map_err(Failure::from) {
         Err(failure) if failure.message() == "etcdserver: permission denied" => Ok(()),
         other => other.map(|_| ()),
     }
 }
 
-fn describe_alarms(alarms: &[PbAlarmMember]) -> String {
+fn describe_alarms(alarms: &[AlarmMember]) -> String {
     let names = alarms.iter().map(|alarm| match AlarmType::try_from(alarm.alarm) {
         Ok(AlarmType::Nospace) => "NOSPACE ",
         Ok(AlarmType::Corrupt) => "CORRUPT ",

@@ -1,9 +1,9 @@
 //! `get`: reads a key or a range of keys.
 
-use etcd_client::proto::PbRangeResponse;
-use etcd_client::{GetOptions, SortOrder, SortTarget};
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::{Range, bad_arguments, is_serializable, parse_range, print_response};
+use super::{bad_arguments, is_serializable, parse_range, print_response};
 use crate::args::{GetArgs, Globals};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
@@ -15,14 +15,14 @@ use crate::settings::Settings;
 /// # Errors
 /// The arguments are wrong, the server rejects, or the format does not support the response.
 pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
-    let (key, options) = request(args)?;
+    let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Read, async |connection| {
             if args.stream {
-                streamed(&connection, key.clone(), options.clone()).await
+                streamed(&connection, request.clone()).await
             } else {
-                Ok(connection.kv().get(key.clone(), Some(options.clone())).await?.0)
+                Ok(connection.kv().range(request.clone()).await?.into_inner())
             }
         })
         .await?;
@@ -41,11 +41,11 @@ pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
     print_response(&Response::Get(response), output)
 }
 
-/// The key and the options for these arguments.
+/// Builds the request from the arguments.
 ///
 /// # Errors
 /// The key is missing, flags contradict each other or have unknown values.
-pub fn request(args: &GetArgs) -> Result<(Vec<u8>, GetOptions), Failure> {
+pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
     let missing = "get command needs one argument as key and an optional argument as range_end";
     // As in etcdctl, a missing key, or `--prefix` with `--from-key`, is reported first. The errors
     // for these come from `parse_range`.
@@ -58,38 +58,33 @@ pub fn request(args: &GetArgs) -> Result<(Vec<u8>, GetOptions), Failure> {
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
-    let (key, range) = parse_range(&args.words, args.prefix, args.from_key, missing)?;
-
-    let mut options =
-        GetOptions::new().with_limit(args.limit).with_sort(target(args)?, order(args)?);
-    options = match range {
-        Range::Key => options,
-        Range::To(end) => options.with_range(end),
-        Range::Prefix => options.with_prefix(),
-        Range::From => options.with_from_key(),
+    let (key, range_end) = parse_range(&args.words, args.prefix, args.from_key, missing)?;
+    let (target, order) = match (target(args)?, order(args)?) {
+        // Keys come in this order anyway. With an explicit order, etcd reads the whole range before
+        // it applies the limit.
+        (SortTarget::Key, SortOrder::Ascend) => (SortTarget::Key, SortOrder::None),
+        sort => sort,
     };
-    if is_serializable(&args.consistency)? {
-        options = options.with_serializable();
-    }
-    if args.rev > 0 {
-        options = options.with_revision(args.rev);
-    }
-    if args.keys_only {
-        options = options.with_keys_only();
-    }
-    if args.count_only {
-        options = options.with_count_only();
-    }
+    let serializable = is_serializable(&args.consistency)?;
     // The names are those in etcdctl's messages.
     check_bounds("getMinCreateRev", args.min_create_rev, "getMaxCreateRev", args.max_create_rev)?;
     check_bounds("getMinModRev", args.min_mod_rev, "getMaxModRev", args.max_mod_rev)?;
-    // A bound that is not positive is no bound.
-    options = options
-        .with_min_create_revision(args.min_create_rev.max(0))
-        .with_max_create_revision(args.max_create_rev.max(0))
-        .with_min_mod_revision(args.min_mod_rev.max(0))
-        .with_max_mod_revision(args.max_mod_rev.max(0));
-    Ok((key, options))
+    Ok(RangeRequest {
+        key,
+        range_end,
+        limit: args.limit,
+        sort_order: order.into(),
+        sort_target: target.into(),
+        serializable,
+        keys_only: args.keys_only,
+        count_only: args.count_only,
+        // A negative revision counts as unset.
+        revision: args.rev.max(0),
+        min_mod_revision: args.min_mod_rev.max(0),
+        max_mod_revision: args.max_mod_rev.max(0),
+        min_create_revision: args.min_create_rev.max(0),
+        max_create_revision: args.max_create_rev.max(0),
+    })
 }
 
 fn order(args: &GetArgs) -> Result<SortOrder, Failure> {
@@ -127,13 +122,11 @@ fn check_bounds(least_name: &str, least: i64, most_name: &str, most: i64) -> Res
 /// Reads a streamed response and joins its parts.
 async fn streamed(
     connection: &Connection,
-    key: Vec<u8>,
-    options: GetOptions,
-) -> Result<PbRangeResponse, Failure> {
-    let mut stream = connection.kv().get_stream(key, Some(options)).await?;
-    let mut whole = PbRangeResponse::default();
-    while let Some(part) = stream.message().await? {
-        let part = part.0;
+    request: RangeRequest,
+) -> Result<RangeResponse, Failure> {
+    let mut stream = connection.kv().range_stream(request).await?.into_inner();
+    let mut whole = RangeResponse::default();
+    while let Some(part) = stream.message().await?.and_then(|part| part.range_response) {
         // The keys are concatenated. The last header and the last count other than 0 are kept.
         // `more` is set if any part sets it.
         whole.kvs.extend(part.kvs);

@@ -2,7 +2,9 @@
 
 use std::ffi::OsString;
 
-use etcd_client::LeaseTimeToLiveOptions;
+use proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+};
 
 use super::{bad_arguments, print_help, print_response};
 use crate::args::{Globals, LeaseArgs, LeaseCommand};
@@ -40,40 +42,39 @@ async fn grant(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
     let settings = resolve(globals)?;
     // If the first response is lost, its lease is never renewed, and expires.
     let granted = request(&settings, RequestKind::Repeatable, async |connection| {
-        Ok(connection.client.lease_client().grant(ttl, None).await?)
+        Ok(connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner())
     });
     let granted = granted.await.map_err(|failure| failure.within("failed to grant lease"))?;
-    print_response(&Response::LeaseGranted(granted.0), settings.output)
+    print_response(&Response::LeaseGranted(granted), settings.output)
 }
 
 async fn revoke(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease revoke command needs 1 argument")?)?;
     let settings = resolve(globals)?;
     let revoked = request(&settings, RequestKind::Write, async |connection| {
-        Ok(connection.client.lease_client().revoke(id).await?)
+        Ok(connection.lease().lease_revoke(LeaseRevokeRequest { id }).await?.into_inner())
     });
     let revoked = revoked.await.map_err(|failure| failure.within("failed to revoke lease"))?;
-    print_response(&Response::LeaseRevoked(id, revoked.0), settings.output)
+    print_response(&Response::LeaseRevoked(id, revoked), settings.output)
 }
 
 async fn show_time(globals: &Globals, words: &[OsString], keys: bool) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease timetolive command needs lease ID as argument")?)?;
     let settings = resolve(globals)?;
-    let options = LeaseTimeToLiveOptions::new();
-    let options = if keys { options.with_keys() } else { options };
     let found = request(&settings, RequestKind::Read, async |connection| {
-        Ok(connection.client.lease_client().time_to_live(id, Some(options.clone())).await?)
+        let request = LeaseTimeToLiveRequest { id, keys };
+        Ok(connection.lease().lease_time_to_live(request).await?.into_inner())
     });
-    let time = LeaseTime { response: found.await?.0, with_keys: keys };
+    let time = LeaseTime { response: found.await?, with_keys: keys };
     print_response(&Response::LeaseTime(time), settings.output)
 }
 
 async fn list(globals: &Globals) -> Result<(), Failure> {
     let settings = resolve(globals)?;
     let found = request(&settings, RequestKind::Read, async |connection| {
-        Ok(connection.client.lease_client().leases().await?)
+        Ok(connection.lease().lease_leases(LeaseLeasesRequest {}).await?.into_inner())
     });
-    print_response(&Response::Leases(found.await?.0), settings.output)
+    print_response(&Response::Leases(found.await?), settings.output)
 }
 
 /// Renews a lease, once or until it is lost.

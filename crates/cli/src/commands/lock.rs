@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use etcd_client::proto::PbRangeResponse;
+use proto::etcdserverpb::RangeResponse;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::signal::unix::SignalKind;
@@ -65,7 +65,7 @@ pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
 /// if the lock is lost, since others may hold it then.
 async fn run_command(
     command: &[OsString],
-    own: &PbRangeResponse,
+    own: &RangeResponse,
     session: &mut Session,
     signals: &mut EndSignals,
 ) -> Result<(), Failure> {

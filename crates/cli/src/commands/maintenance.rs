@@ -2,20 +2,20 @@
 
 use std::ffi::OsString;
 
-use etcd_client::Channel;
-use etcd_client::CompactionOptions;
 use prost::Message;
 use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, MoveLeaderRequest};
+use proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, DefragmentRequest,
+    MoveLeaderRequest, StatusRequest,
+};
 use tokio::time::Instant;
 
-use super::{bad_arguments, endpoint, header, member_id, print_help, print_response};
+use super::{bad_arguments, endpoint, member_id, print_help, print_response};
 use crate::args::{AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, Globals, MoveLeaderArgs};
-use crate::connection::{RequestKind, run_request};
+use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::{format_duration, parse_int};
-use crate::print::{Alarms, LeaderMove, Response};
+use crate::print::{LeaderMove, Response};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -35,42 +35,33 @@ pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure
     if kind == RequestKind::Write {
         settings.output.reject_table()?;
     }
-    let answer = run_request(&settings, &settings.endpoints, kind, async |connection| {
-        let client = MaintenanceClient::new(connection.channel);
-        match kind {
-            RequestKind::Read => request(&mut client.clone(), AlarmAction::Get, None).await,
-            _ => disarm(client).await,
-        }
+    let answer = run_request(&settings, &settings.endpoints, kind, async |connection| match kind {
+        RequestKind::Read => request(&connection, AlarmAction::Get, None).await,
+        _ => disarm(&connection).await,
     })
     .await?;
-    print_response(&Response::Alarms(to_alarms(answer)), settings.output)
+    print_response(&Response::Alarms(answer), settings.output)
 }
 
 /// Clears all alarms, one after the other. The result has no header, as in etcd's client.
-async fn disarm(mut client: MaintenanceClient<Channel>) -> Result<AlarmResponse, Failure> {
-    let raised = request(&mut client, AlarmAction::Get, None).await?.alarms;
+async fn disarm(connection: &Connection) -> Result<AlarmResponse, Failure> {
+    let raised = request(connection, AlarmAction::Get, None).await?.alarms;
     let mut cleared = AlarmResponse::default();
     for alarm in raised {
-        let answer = request(&mut client, AlarmAction::Deactivate, Some(alarm)).await?;
+        let answer = request(connection, AlarmAction::Deactivate, Some(alarm)).await?;
         cleared.alarms.extend(answer.alarms);
     }
     Ok(cleared)
 }
 
 async fn request(
-    client: &mut MaintenanceClient<Channel>,
+    connection: &Connection,
     action: AlarmAction,
     about: Option<AlarmMember>,
 ) -> Result<AlarmResponse, Failure> {
     let AlarmMember { member_id, alarm } = about.unwrap_or_default();
     let request = AlarmRequest { action: action.into(), member_id, alarm };
-    Ok(client.alarm(request).await?.into_inner())
-}
-
-fn to_alarms(answer: AlarmResponse) -> Alarms {
-    let protobuf = answer.encode_to_vec();
-    let raised = answer.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect();
-    Alarms { header: answer.header.map(header), raised, protobuf }
+    Ok(connection.maintenance().alarm(request).await?.into_inner())
 }
 
 fn reject_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
@@ -90,13 +81,10 @@ pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<
     };
     let revision =
         parse_int(&word.to_string_lossy(), 10).map_err(|error| Failure::new(Exit::Error, error))?;
-    let mut options = CompactionOptions::new();
-    if args.physical {
-        options = options.with_physical();
-    }
+    let request = CompactionRequest { revision, physical: args.physical };
     let settings = Settings::resolve(globals)?;
     run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-        Ok(connection.kv().compact(revision, Some(options.clone())).await?)
+        Ok(connection.kv().compact(request).await?)
     })
     .await?;
     terminal::print(format!("compacted revision {revision}\n").as_bytes())
@@ -112,11 +100,10 @@ pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Fail
     for endpoint in endpoint::endpoints(&settings).await? {
         let began = Instant::now();
         let asked = std::slice::from_ref(&endpoint);
-        let done =
-            run_request(&settings, asked, RequestKind::Maintenance, async |mut connection| {
-                Ok(connection.client.defragment().await?)
-            })
-            .await;
+        let done = run_request(&settings, asked, RequestKind::Maintenance, async |connection| {
+            Ok(connection.maintenance().defragment(DefragmentRequest {}).await?)
+        })
+        .await;
         let took = format_duration(began.elapsed());
         match done {
             Ok(_) => {
@@ -146,13 +133,13 @@ pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result
     settings.output.require_format_for_change()?;
     for endpoint in &settings.endpoints {
         let endpoint = std::slice::from_ref(endpoint);
-        let moved = run_request(&settings, endpoint, RequestKind::Write, async |mut connection| {
-            let status = connection.client.status().await?.0;
+        let moved = run_request(&settings, endpoint, RequestKind::Write, async |connection| {
+            let mut client = connection.maintenance();
+            let status = client.status(StatusRequest {}).await?.into_inner();
             let from = status.leader;
             if status.header.is_none_or(|header| header.member_id != from) {
                 return Ok(None);
             }
-            let mut client = MaintenanceClient::new(connection.channel);
             let request = MoveLeaderRequest { target_id: to };
             let answer = client.move_leader(request).await?.into_inner();
             Ok(Some(LeaderMove { from, to, protobuf: answer.encode_to_vec() }))
@@ -182,7 +169,7 @@ mod tests {
     fn alarms_are_printed_as_by_etcdctl_with_hexadecimal_ids() {
         let raised = [(0x7a, 1), (8, 2), (9, 5)];
         let alarms = raised.map(|(member_id, alarm)| AlarmMember { member_id, alarm }).to_vec();
-        let answer = Response::Alarms(to_alarms(AlarmResponse { header: None, alarms }));
+        let answer = Response::Alarms(AlarmResponse { header: None, alarms });
         let render = |format| {
             let output = Output { format, hex: false, value_only: false };
             answer.render(output).map(|text| String::from_utf8(text).expect("it is text"))

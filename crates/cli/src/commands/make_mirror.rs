@@ -12,11 +12,15 @@ use std::cell::Cell;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbWatchResponse};
-use etcd_client::{
-    Compare, CompareOp, EventType, GetOptions, PutOptions, ResponseHeader, SortOrder, SortTarget,
-    Txn, TxnOp, WatchOptions,
+use bytes::Bytes;
+use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchResponse,
 };
+use proto::mvccpb::KeyValue;
+use proto::mvccpb::event::EventType;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{bad_arguments, bytes};
@@ -24,7 +28,7 @@ use crate::args::{Globals, MakeMirrorArgs};
 use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
-use crate::go::prefix_end;
+use crate::request::{compare, get_prefix, prefix_end, range_start, txn_op};
 use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
 use crate::terminal;
 
@@ -71,7 +75,7 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
-        (true, true) => Vec::new(),
+        (true, true) => Bytes::new(),
         (false, true) => prefix.clone(),
         (false, false) => bytes(&args.dest_prefix),
     };
@@ -82,11 +86,7 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
         prefix,
         destination: Destination {
             servers: Servers::new(&destination, &destination.endpoints)?,
-            range: [
-                // Keys are not empty, so this is the first possible one.
-                if new_prefix.is_empty() { b"\0".to_vec() } else { new_prefix.clone() },
-                prefix_end(&new_prefix).unwrap_or_else(|| b"\0".to_vec()),
-            ],
+            range: [range_start(&new_prefix), prefix_end(&new_prefix)],
             compared: None,
             max_operations: usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX).max(1),
             operations: Vec::new(),
@@ -119,12 +119,12 @@ struct Mirror<'a> {
     source: Settings,
     /// The source, for reads.
     reader: Servers,
-    prefix: Vec<u8>,
+    prefix: Bytes,
     destination: Destination<'a>,
     /// The prefix of the keys at the destination.
-    new_prefix: Vec<u8>,
+    new_prefix: Bytes,
     /// The keys that this process has written to the destination and not deleted.
-    copied: HashSet<Vec<u8>>,
+    copied: HashSet<Bytes>,
 }
 
 impl Mirror<'_> {
@@ -168,48 +168,38 @@ impl Mirror<'_> {
     }
 
     async fn copy_pages(&mut self) -> Result<i64, Failure> {
-        let mut revision = 0;
-        let mut first = self.prefix.clone();
+        let mut request = RangeRequest { limit: PAGE_KEYS, ..get_prefix(&self.prefix) };
         loop {
-            let page = self.read_page(&first, revision).await?;
-            revision = match revision {
-                0 => page.header.map_or(0, |header| header.revision),
-                revision => revision,
-            };
+            let page = self.reader.request_until_answered(RequestKind::Read, async |connection| {
+                Ok(connection.kv().range(request.clone()).await?.into_inner())
+            });
+            let page = page.await?;
+            // All pages are read at the revision of the first one.
+            if request.revision == 0 {
+                request.revision = page.header.map_or(0, |header| header.revision);
+            }
             let last = page.kvs.last().map(|kv| kv.key.clone());
             for kv in page.kvs {
                 self.put(kv).await?;
             }
             match last {
-                Some(last) if page.more => first = [last.as_slice(), b"\0"].concat(),
+                Some(last) if page.more => request.key = [&last[..], b"\0"].concat().into(),
                 _ => break,
             }
         }
         self.destination.flush().await?;
-        Ok(revision)
-    }
-
-    /// Reads the next keys from `first` on, as of a revision; 0 is the latest.
-    async fn read_page(&mut self, first: &[u8], revision: i64) -> Result<PbRangeResponse, Failure> {
-        let options = GetOptions::new()
-            .with_limit(PAGE_KEYS)
-            .with_revision(revision)
-            .with_sort(SortTarget::Key, SortOrder::Ascend);
-        let options = match prefix_end(&self.prefix) {
-            Some(end) => options.with_range(end),
-            None => options.with_from_key(),
-        };
-        self.reader
-            .request_until_answered(RequestKind::Read, async |connection| {
-                Ok(connection.kv().get(first, Some(options.clone())).await?.0)
-            })
-            .await
+        Ok(request.revision)
     }
 
     /// Copies the changes from a revision on. Returns when the next ones were compacted.
     async fn follow(&mut self, revision: i64) -> Result<(), Failure> {
-        let options = WatchOptions::new().with_prefix();
-        let mut watcher = Watcher::new(&self.source, self.prefix.clone(), options, revision)?;
+        let request = WatchCreateRequest {
+            key: range_start(&self.prefix),
+            range_end: prefix_end(&self.prefix),
+            start_revision: revision,
+            ..Default::default()
+        };
+        let mut watcher = Watcher::new(&self.source, request)?;
         loop {
             let response = watcher.next().await?;
             if response.compact_revision > 0 {
@@ -223,7 +213,7 @@ impl Mirror<'_> {
     }
 
     /// Copies some changes, with one transaction for each revision.
-    async fn copy_changes(&mut self, response: PbWatchResponse) -> Result<(), Failure> {
+    async fn copy_changes(&mut self, response: WatchResponse) -> Result<(), Failure> {
         let mut revision = 0;
         for event in response.events {
             let Some(kv) = event.kv else { continue };
@@ -242,16 +232,16 @@ impl Mirror<'_> {
         self.destination.flush().await
     }
 
-    async fn put(&mut self, kv: PbKeyValue) -> Result<(), Failure> {
+    async fn put(&mut self, kv: KeyValue) -> Result<(), Failure> {
         let key = self.renamed(&kv.key);
         self.copied.insert(key.clone());
         self.destination.put(key, kv.value).await
     }
 
     /// The key at the destination.
-    fn renamed(&self, key: &[u8]) -> Vec<u8> {
-        let rest = key.strip_prefix(self.prefix.as_slice()).unwrap_or(key);
-        [self.new_prefix.as_slice(), rest].concat()
+    fn renamed(&self, key: &[u8]) -> Bytes {
+        let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
+        [&self.new_prefix[..], rest].concat().into()
     }
 }
 
@@ -269,39 +259,41 @@ impl Mirror<'_> {
 struct Destination<'a> {
     servers: Servers,
     /// The range of the keys: the first one and the end.
-    range: [Vec<u8>; 2],
+    range: [Bytes; 2],
     /// The key that is compared, and the revision of its last change; `None` for no keys.
-    compared: Option<(Vec<u8>, i64)>,
+    compared: Option<(Bytes, i64)>,
     max_operations: usize,
-    operations: Vec<TxnOp>,
+    operations: Vec<RequestOp>,
     /// The size of the operations.
     bytes: usize,
     /// The last key that the operations put.
-    last_put: Option<Vec<u8>>,
+    last_put: Option<Bytes>,
     /// The number of copied changes.
     total: &'a Cell<u64>,
 }
 
 impl Destination<'_> {
-    async fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Failure> {
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
         let bytes = key.len() + value.len();
-        self.add(TxnOp::put(key.clone(), value, None), bytes).await?;
+        let put = PutRequest { key: key.clone(), value, ..Default::default() };
+        self.add(Request::RequestPut(put), bytes).await?;
         self.last_put = Some(key);
         Ok(())
     }
 
-    async fn delete(&mut self, key: Vec<u8>) -> Result<(), Failure> {
+    async fn delete(&mut self, key: Bytes) -> Result<(), Failure> {
         let bytes = key.len();
-        self.add(TxnOp::delete(key, None), bytes).await
+        let delete = DeleteRangeRequest { key, ..Default::default() };
+        self.add(Request::RequestDeleteRange(delete), bytes).await
     }
 
     /// Adds an operation to the transaction. If the transaction is full, commits it first.
-    async fn add(&mut self, operation: TxnOp, bytes: usize) -> Result<(), Failure> {
+    async fn add(&mut self, operation: Request, bytes: usize) -> Result<(), Failure> {
         let bytes = bytes + OPERATION_BYTES;
         if self.operations.len() >= self.max_operations || self.bytes + bytes > TXN_BYTES {
             self.flush().await?;
         }
-        self.operations.push(operation);
+        self.operations.push(txn_op(operation));
         self.bytes += bytes;
         Ok(())
     }
@@ -317,68 +309,62 @@ impl Destination<'_> {
         let operations = std::mem::take(&mut self.operations);
         self.bytes = 0;
         let response = loop {
-            let txn = Txn::new().when([self.comparison()]).and_then(operations.clone());
+            let txn = self.guarded(operations.clone());
             let sent = self.servers.request(RequestKind::Write, async |connection| {
-                Ok(connection.kv().txn(txn.clone()).await?)
+                Ok(connection.kv().txn(txn.clone()).await?.into_inner())
             });
             match sent.await {
-                Ok(response) if response.succeeded() => break response,
+                Ok(response) if response.succeeded => break response,
                 Err(failure) if failure.retry == Retry::Never => return Err(failure),
                 // The outcome is unknown, or another client has changed the key.
                 _ => self.renew_comparison().await?,
             }
         };
         if let Some(key) = self.last_put.take() {
-            let revision = response.header().map_or(0, ResponseHeader::revision);
+            let revision = response.header.map_or(0, |header| header.revision);
             self.compared = Some((key, revision));
         }
         self.total.set(self.total.get() + operations.len() as u64);
         Ok(())
     }
 
-    fn comparison(&self) -> Compare {
-        match &self.compared {
-            Some((key, revision)) => Compare::mod_revision(&**key, CompareOp::Equal, *revision),
-            None => {
-                let [first, end] = self.range.clone();
-                Compare::mod_revision(first, CompareOp::Equal, 0).with_range(end)
-            }
-        }
+    /// A transaction that runs `success` only if the compared key is unchanged.
+    fn guarded(&self, success: Vec<RequestOp>) -> TxnRequest {
+        let modified_at = |key: &Bytes, revision| {
+            compare(key.clone(), CompareResult::Equal, TargetUnion::ModRevision(revision))
+        };
+        let [first, end] = &self.range;
+        let guard = match &self.compared {
+            Some((key, revision)) => modified_at(key, *revision),
+            None => Compare { range_end: end.clone(), ..modified_at(first, 0) },
+        };
+        TxnRequest { compare: vec![guard], success, failure: Vec::new() }
     }
 
     /// Makes sure that no earlier transaction can be committed, and chooses the key to compare.
     async fn renew_comparison(&mut self) -> Result<(), Failure> {
         if let Some((key, _)) = &self.compared {
-            let same_value = PutOptions::new().with_ignore_value().with_ignore_lease();
-            let put = TxnOp::put(&**key, "", Some(same_value));
-            let txn = Txn::new().when([self.comparison()]).and_then([put]);
+            let touch = PutRequest {
+                key: key.clone(),
+                ignore_value: true,
+                ignore_lease: true,
+                ..Default::default()
+            };
+            let txn = self.guarded(vec![txn_op(Request::RequestPut(touch))]);
             self.servers
                 .request_until_answered(RequestKind::Repeatable, async |connection| {
-                    Ok(connection.kv().txn(txn.clone()).await?)
+                    Ok(connection.kv().txn(txn.clone()).await?.into_inner())
                 })
                 .await?;
         }
-        let [first, end] = &self.range;
-        let any_key = GetOptions::new().with_range(&**end).with_limit(1).with_keys_only();
+        let [key, range_end] = self.range.clone();
+        let any_key =
+            RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
         let found = self.servers.request_until_answered(RequestKind::Read, async |connection| {
-            Ok(connection.kv().get(&**first, Some(any_key.clone())).await?)
+            Ok(connection.kv().range(any_key.clone()).await?.into_inner())
         });
         let found = found.await?;
-        self.compared = found.kvs().first().map(|kv| (kv.key().to_vec(), kv.mod_revision()));
+        self.compared = found.kvs.into_iter().next().map(|kv| (kv.key, kv.mod_revision));
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_range_of_a_prefix_ends_before_the_next_one() {
-        for (prefix, end) in
-            [(&b"a/"[..], Some(&b"a0"[..])), (b"a\xff", Some(b"b")), (b"\xff", None), (b"", None)]
-        {
-            assert_eq!(prefix_end(prefix).as_deref(), end, "{prefix:?}");
-        }
     }
 }

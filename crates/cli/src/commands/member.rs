@@ -2,17 +2,16 @@
 
 use std::ffi::{OsStr, OsString};
 
-use etcd_client::Channel;
-use etcd_client::proto::{PbMember, PbMemberListResponse};
 use prost::Message;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
+    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
 };
 use tonic::{Code, Status};
 
-use super::{bad_arguments, header, is_serializable, member_id, print_help, print_response};
+use super::{bad_arguments, is_serializable, member_id, print_help, print_response};
 use crate::args::{Globals, MemberArgs, MemberCommand};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
@@ -45,7 +44,7 @@ pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
     settings.output.require_format_for_change()?;
     let changed =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            change.clone().make(ClusterClient::new(connection.channel)).await
+            change.clone().make(ClusterClient::new(connection)).await
         })
         .await?;
     print_response(&Response::Changed(changed), settings.output)
@@ -62,19 +61,16 @@ async fn run_list(globals: &Globals, consistency: &str) -> Result<(), Failure> {
     print_response(&Response::Members(members), settings.output)
 }
 
-/// Requests the members. `etcd-client` does not support a linearizable list, so the request is sent
-/// on the channel itself.
+/// Lists the members.
 ///
 /// # Errors
 /// The server rejects.
 pub async fn list(
     connection: Connection,
     linearizable: bool,
-) -> Result<PbMemberListResponse, Failure> {
-    let mut client = ClusterClient::new(connection.channel);
-    let response = client.member_list(MemberListRequest { linearizable }).await?.into_inner();
-    let members = response.members.into_iter().map(member).collect();
-    Ok(PbMemberListResponse { header: response.header.map(header), members })
+) -> Result<MemberListResponse, Failure> {
+    let mut client = ClusterClient::new(connection);
+    Ok(client.member_list(MemberListRequest { linearizable }).await?.into_inner())
 }
 
 /// A change of the members.
@@ -97,7 +93,7 @@ impl Change {
     }
 
     /// Sends the request.
-    async fn make(self, mut client: ClusterClient<Channel>) -> Result<MemberChange, Failure> {
+    async fn make(self, mut client: ClusterClient<Connection>) -> Result<MemberChange, Failure> {
         match self {
             Change::Add { name, peer_urls, learner } => {
                 // The generated name of the field `peerURLs`.
@@ -108,66 +104,33 @@ impl Change {
                 let MemberAddResponse { header, member, members } = answer;
                 let id = member.as_ref().map_or(0, |member| member.id);
                 let action = MemberAction::Added { name, peer_urls };
-                Ok(changed(id, action, header, member, members, protobuf))
+                Ok(MemberChange { id, action, header, member, members, protobuf })
             }
             Change::Remove(id) => {
                 let request = MemberRemoveRequest { id };
                 let answer = client.member_remove(request).await.map_err(failed)?.into_inner();
                 let protobuf = answer.encode_to_vec();
-                Ok(changed(
-                    id,
-                    MemberAction::Removed,
-                    answer.header,
-                    None,
-                    answer.members,
-                    protobuf,
-                ))
+                let MemberRemoveResponse { header, members } = answer;
+                let action = MemberAction::Removed;
+                Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
             Change::Update { id, peer_urls } => {
                 let request = MemberUpdateRequest { id, peer_ur_ls: parse_urls(&peer_urls)? };
                 let answer = client.member_update(request).await.map_err(failed)?.into_inner();
                 let protobuf = answer.encode_to_vec();
-                Ok(changed(
-                    id,
-                    MemberAction::Updated,
-                    answer.header,
-                    None,
-                    answer.members,
-                    protobuf,
-                ))
+                let MemberUpdateResponse { header, members } = answer;
+                let action = MemberAction::Updated;
+                Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
             Change::Promote(id) => {
                 let request = MemberPromoteRequest { id };
                 let answer = client.member_promote(request).await.map_err(failed)?.into_inner();
                 let protobuf = answer.encode_to_vec();
-                Ok(changed(
-                    id,
-                    MemberAction::Promoted,
-                    answer.header,
-                    None,
-                    answer.members,
-                    protobuf,
-                ))
+                let MemberPromoteResponse { header, members } = answer;
+                let action = MemberAction::Promoted;
+                Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
         }
-    }
-}
-
-fn changed(
-    id: u64,
-    action: MemberAction,
-    response_header: Option<ResponseHeader>,
-    about: Option<Member>,
-    members: Vec<Member>,
-    protobuf: Vec<u8>,
-) -> MemberChange {
-    MemberChange {
-        id,
-        action,
-        header: response_header.map(header),
-        member: about.map(member),
-        members: members.into_iter().map(member).collect(),
-        protobuf,
     }
 }
 
@@ -254,16 +217,6 @@ fn hint(code: Code, message: &str) -> Option<&'static str> {
         }
         _ => return None,
     })
-}
-
-fn member(member: Member) -> PbMember {
-    PbMember {
-        id: member.id,
-        name: member.name,
-        peer_ur_ls: member.peer_ur_ls,
-        client_ur_ls: member.client_ur_ls,
-        is_learner: member.is_learner,
-    }
 }
 
 #[cfg(test)]

@@ -25,15 +25,16 @@ mod watch;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+use bytes::Bytes;
 use clap::CommandFactory;
 use clap_complete::{Shell, generate};
-use etcd_client::proto::PbResponseHeader;
-use proto::etcdserverpb::ResponseHeader;
 
 use crate::args::{Args, Command, CompletionArgs};
+use crate::connection::BoxFuture;
 use crate::failure::{Exit, Failure};
 use crate::go::{parse_uint, quote};
 use crate::print::{Output, Response};
+use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::{terminal, usage};
 
 /// Runs a command.
@@ -45,36 +46,38 @@ pub fn run(args: Args) -> Result<(), Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::new(Exit::Error, format!("cannot start: {error}")))?;
-    runtime.block_on(async {
-        let globals = &args.globals;
-        match args.command {
-            Some(Command::Put(args)) => put::run(globals, &args).await,
-            Some(Command::Get(args)) => get::run(globals, &args).await,
-            Some(Command::Del(args)) => del::run(globals, &args).await,
-            Some(Command::Txn(args)) => txn::run(globals, &args).await,
-            Some(Command::Watch(args)) => watch::run(globals, &args).await,
-            Some(Command::Lease(args)) => lease::run(globals, args).await,
-            Some(Command::Lock(args)) => lock::run(globals, &args).await,
-            Some(Command::Elect(args)) => elect::run(globals, &args).await,
-            Some(Command::Compaction(args)) => maintenance::run_compaction(globals, &args).await,
-            Some(Command::Alarm(args)) => maintenance::run_alarm(globals, args).await,
-            Some(Command::Defrag(args)) => maintenance::run_defrag(globals, &args).await,
-            Some(Command::Snapshot { command }) => snapshot::run(globals, command).await,
-            Some(Command::Endpoint(args)) => endpoint::run(globals, args).await,
-            Some(Command::Member(args)) => member::run(globals, args).await,
-            Some(Command::Auth { command }) => auth::run_auth(globals, command).await,
-            Some(Command::User { command }) => auth::run_user(globals, command).await,
-            Some(Command::Role { command }) => auth::run_role(globals, command).await,
-            Some(Command::Completion(args)) => run_completion(&args),
-            Some(Command::MoveLeader(args)) => maintenance::run_move_leader(globals, &args).await,
-            Some(Command::MakeMirror(args)) => make_mirror::run(globals, &args).await,
-            Some(Command::Check(args)) => check::run(globals, args).await,
-            Some(Command::Top(args)) => top::run(globals, &args).await,
-            Some(Command::Version(_)) => run_version(),
-            Some(Command::Other(words)) => Err(usage::unknown_command(&words)),
-            None => print_help(&[], &[]),
+    let globals = &args.globals;
+    // Boxing avoids one huge future for all commands, which is slow to compile.
+    let command: BoxFuture<'_> = match args.command {
+        Some(Command::Put(ref args)) => Box::pin(put::run(globals, args)),
+        Some(Command::Get(ref args)) => Box::pin(get::run(globals, args)),
+        Some(Command::Del(ref args)) => Box::pin(del::run(globals, args)),
+        Some(Command::Txn(ref args)) => Box::pin(txn::run(globals, args)),
+        Some(Command::Watch(ref args)) => Box::pin(watch::run(globals, args)),
+        Some(Command::Lease(args)) => Box::pin(lease::run(globals, args)),
+        Some(Command::Lock(ref args)) => Box::pin(lock::run(globals, args)),
+        Some(Command::Elect(ref args)) => Box::pin(elect::run(globals, args)),
+        Some(Command::Compaction(ref args)) => Box::pin(maintenance::run_compaction(globals, args)),
+        Some(Command::Alarm(args)) => Box::pin(maintenance::run_alarm(globals, args)),
+        Some(Command::Defrag(ref args)) => Box::pin(maintenance::run_defrag(globals, args)),
+        Some(Command::Snapshot { command }) => Box::pin(snapshot::run(globals, command)),
+        Some(Command::Endpoint(args)) => Box::pin(endpoint::run(globals, args)),
+        Some(Command::Member(args)) => Box::pin(member::run(globals, args)),
+        Some(Command::Auth { command }) => Box::pin(auth::run_auth(globals, command)),
+        Some(Command::User { command }) => Box::pin(auth::run_user(globals, command)),
+        Some(Command::Role { command }) => Box::pin(auth::run_role(globals, command)),
+        Some(Command::Completion(ref args)) => return run_completion(args),
+        Some(Command::MoveLeader(ref args)) => {
+            Box::pin(maintenance::run_move_leader(globals, args))
         }
-    })
+        Some(Command::MakeMirror(ref args)) => Box::pin(make_mirror::run(globals, args)),
+        Some(Command::Check(args)) => Box::pin(check::run(globals, args)),
+        Some(Command::Top(ref args)) => Box::pin(top::run(globals, args)),
+        Some(Command::Version(_)) => return run_version(),
+        Some(Command::Other(words)) => return Err(usage::unknown_command(&words)),
+        None => return print_help(&[], &[]),
+    };
+    runtime.block_on(command)
 }
 
 /// The version of the etcd API that this client supports.
@@ -141,16 +144,6 @@ fn print_response(response: &Response, output: Output) -> Result<(), Failure> {
     terminal::print(&response.render(output)?)
 }
 
-/// Converts a header to the client library's type.
-fn header(header: ResponseHeader) -> PbResponseHeader {
-    PbResponseHeader {
-        cluster_id: header.cluster_id,
-        member_id: header.member_id,
-        revision: header.revision,
-        raft_term: header.raft_term,
-    }
-}
-
 fn bad_arguments(message: &str) -> Failure {
     Failure::new(Exit::BadArguments, message)
 }
@@ -174,31 +167,18 @@ fn member_id(word: &OsStr) -> Result<u64, String> {
     parse_uint(&word.to_string_lossy(), 16)
 }
 
-fn bytes(word: &OsStr) -> Vec<u8> {
-    word.as_bytes().to_vec()
+fn bytes(word: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(word.as_bytes())
 }
 
-/// The keys that a command reads or deletes, beginning with a first key.
-#[derive(Debug, PartialEq, Eq)]
-enum Range {
-    /// Only the first key.
-    Key,
-    /// All keys from the first one up to this one, exclusive.
-    To(Vec<u8>),
-    /// All keys that have the first key as a prefix.
-    Prefix,
-    /// All keys from the first one on.
-    From,
-}
-
-/// Parses the first key and the range from the arguments and flags. `missing` is the error text if
-/// there is no key.
+/// Returns the key and the range end that the arguments and flags select. The end is empty for a
+/// single key. `missing` is the error message if there is no key.
 fn parse_range(
     words: &[OsString],
     prefix: bool,
     from_key: bool,
     missing: &str,
-) -> Result<(Vec<u8>, Range), Failure> {
+) -> Result<(Bytes, Bytes), Failure> {
     let Some(first) = words.first() else { return Err(bad_arguments(missing)) };
     if prefix && from_key {
         return Err(bad_arguments(
@@ -206,17 +186,13 @@ fn parse_range(
         ));
     }
     let key = bytes(first);
-    // An empty key means all keys. The server rejects an empty key, so the range begins with the
-    // smallest possible one.
-    let all = key.is_empty() && (prefix || from_key);
     match words.get(1) {
         Some(_) if prefix || from_key => Err(bad_arguments(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         )),
-        Some(end) => Ok((key, Range::To(bytes(end)))),
-        None if all => Ok((vec![0], Range::From)),
-        None if prefix => Ok((key, Range::Prefix)),
-        None if from_key => Ok((key, Range::From)),
-        None => Ok((key, Range::Key)),
+        Some(end) => Ok((key, bytes(end))),
+        None if prefix => Ok((range_start(&key), prefix_end(&key))),
+        None if from_key => Ok((range_start(&key), UNBOUNDED)),
+        None => Ok((key, Bytes::new())),
     }
 }

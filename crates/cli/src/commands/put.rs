@@ -2,7 +2,8 @@
 
 use std::io::Read;
 
-use etcd_client::PutOptions;
+use bytes::Bytes;
+use proto::etcdserverpb::PutRequest;
 
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{Globals, PutArgs};
@@ -13,16 +14,6 @@ use crate::print::Response;
 use crate::settings::{DEFAULT_REQUEST_BYTES, Settings};
 
 const MISSING_ARGUMENT: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-
-/// The arguments of a `put`.
-pub struct PutRequest {
-    /// The key.
-    pub key: Vec<u8>,
-    /// The value. Empty with `--ignore-value`.
-    pub value: Vec<u8>,
-    /// The lease and other options.
-    pub options: PutOptions,
-}
 
 /// Puts a key, and prints the response.
 ///
@@ -38,18 +29,12 @@ pub async fn run(globals: &Globals, args: &PutArgs) -> Result<(), Failure> {
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
             // Only the key and the value can make the message too long.
-            connection.check_length(&proto::etcdserverpb::PutRequest {
-                key: request.key.clone().into(),
-                value: request.value.clone().into(),
-                ..Default::default()
-            })?;
-            Ok(connection
-                .kv()
-                .put(request.key.clone(), request.value.clone(), Some(request.options.clone()))
-                .await?)
+            let (key, value) = (request.key.clone(), request.value.clone());
+            connection.check_length(&PutRequest { key, value, ..Default::default() })?;
+            Ok(connection.kv().put(request.clone()).await?.into_inner())
         })
         .await?;
-    print_response(&Response::Put(response.0), settings.output)
+    print_response(&Response::Put(response), settings.output)
 }
 
 /// Creates the request. If the value is not among the arguments, it is read from `input`. At most
@@ -64,24 +49,14 @@ pub fn request(args: &PutArgs, input: &mut impl Read, limit: usize) -> Result<Pu
         return Err(bad_arguments("put command needs only 1 argument when 'ignore-value' is set"));
     }
     let value = match args.words.get(1) {
-        _ if args.ignore_value => Vec::new(),
+        _ if args.ignore_value => Bytes::new(),
         Some(word) => bytes(word),
-        None => read_value(input, limit)?,
+        None => read_value(input, limit)?.into(),
     };
     let lease = parse_int(&args.lease, 16)
         .map_err(|error| bad_arguments(&format!("bad lease ID ({error}), expecting ID in Hex")))?;
-
-    let mut options = PutOptions::new().with_lease(lease);
-    if args.prev_kv {
-        options = options.with_prev_key();
-    }
-    if args.ignore_value {
-        options = options.with_ignore_value();
-    }
-    if args.ignore_lease {
-        options = options.with_ignore_lease();
-    }
-    Ok(PutRequest { key, value, options })
+    let PutArgs { prev_kv, ignore_value, ignore_lease, .. } = *args;
+    Ok(PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease })
 }
 
 fn read_value(input: &mut impl Read, limit: usize) -> Result<Vec<u8>, Failure> {
@@ -104,7 +79,7 @@ mod tests {
 
     fn put(input: &mut impl Read, limit: usize) -> Result<Vec<u8>, Failure> {
         let args = PutArgs { words: vec!["key".into()], lease: "0".into(), ..PutArgs::default() };
-        request(&args, input, limit).map(|request| request.value)
+        request(&args, input, limit).map(|request| request.value.into())
     }
 
     #[test]

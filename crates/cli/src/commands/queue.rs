@@ -12,17 +12,22 @@
 //!   backup/694d…c0a   created at 18   watches the key of 15
 //! ```
 
-use etcd_client::proto::{PbRangeResponse, PbTxnOpResponse};
-use etcd_client::{
-    Compare, CompareOp, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp,
-    WatchOptions,
+use bytes::Bytes;
+use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
+    WatchCreateRequest, response_op,
 };
+use proto::mvccpb::event::EventType;
 use tokio::time::Instant;
 
 use crate::connection::lease::KeepAlive;
 use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure};
+use crate::request::{compare, get_prefix, txn_op};
 use crate::settings::Settings;
 use crate::terminal::print_note;
 
@@ -34,7 +39,7 @@ pub struct Contender {
     /// The beginning of all keys in the queue.
     prefix: Vec<u8>,
     /// The key of this contender.
-    pub key: Vec<u8>,
+    key: Bytes,
     /// The create revision of the key.
     create_revision: i64,
 }
@@ -73,12 +78,13 @@ impl Contender {
         // A lease whose response is lost expires by itself.
         let granted = servers.request(RequestKind::Repeatable, async |connection| {
             let requested = Instant::now();
-            Ok((requested, connection.client.lease_client().grant(ttl, None).await?.0))
+            let granted = connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
+            Ok((requested, granted.into_inner()))
         });
         let (requested, granted) = granted.await?;
         let session = KeepAlive::of_new_lease(settings, granted.id, requested, granted.ttl)?;
         let prefix = [name, b"/"].concat();
-        let key = [prefix.as_slice(), format!("{:x}", granted.id).as_bytes()].concat();
+        let key = [prefix.as_slice(), format!("{:x}", granted.id).as_bytes()].concat().into();
         let settings = settings.clone();
         let mut contender =
             Contender { settings, servers, lease: granted.id, prefix, key, create_revision: 0 };
@@ -88,18 +94,19 @@ impl Contender {
 
     /// Creates the key. If the response was lost, a repetition finds the key.
     async fn put(&mut self, value: &[u8]) -> Result<(), Failure> {
-        let key = self.key.clone();
-        let put = TxnOp::put(key.clone(), value, Some(PutOptions::new().with_lease(self.lease)));
-        let txn = Txn::new()
-            .when([Compare::create_revision(key.clone(), CompareOp::Equal, 0)])
-            .and_then([put])
-            .or_else([TxnOp::get(key, None)]);
+        let (key, value) = (self.key.clone(), Bytes::copy_from_slice(value));
+        let put = PutRequest { key: key.clone(), value, lease: self.lease, ..Default::default() };
+        let txn = TxnRequest {
+            compare: vec![compare(key, CompareResult::Equal, TargetUnion::CreateRevision(0))],
+            success: vec![txn_op(Request::RequestPut(put))],
+            failure: vec![txn_op(Request::RequestRange(self.get_own_key()))],
+        };
         let done = self.servers.request(RequestKind::Repeatable, async |connection| {
-            Ok(connection.kv().txn(txn.clone()).await?.0)
+            Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         });
         let done = done.await?;
         let existing = done.responses.first().and_then(|operation| match &operation.response {
-            Some(PbTxnOpResponse::ResponseRange(range)) => range.kvs.first(),
+            Some(response_op::Response::ResponseRange(range)) => range.kvs.first(),
             _ => None,
         });
         self.create_revision = match existing {
@@ -113,38 +120,45 @@ impl Contender {
     ///
     /// # Errors
     /// The server rejects, or the key does not exist any more.
-    pub async fn until_first(&mut self) -> Result<PbRangeResponse, Failure> {
+    pub async fn until_first(&mut self) -> Result<RangeResponse, Failure> {
         loop {
-            let before = GetOptions::new()
-                .with_prefix()
-                .with_sort(SortTarget::Create, SortOrder::Descend)
-                .with_limit(1)
-                .with_max_create_revision(self.create_revision - 1);
-            let found = self.get(self.prefix.clone(), before).await?;
+            let predecessor = RangeRequest {
+                sort_target: SortTarget::Create.into(),
+                sort_order: SortOrder::Descend.into(),
+                limit: 1,
+                max_create_revision: self.create_revision - 1,
+                ..get_prefix(&self.prefix)
+            };
+            let found = self.get(predecessor).await?;
             let revision = found.header.as_ref().map_or(0, |header| header.revision);
             match found.kvs.into_iter().next() {
                 Some(kv) => self.until_deleted(kv.key, revision + 1).await?,
                 None => break,
             }
         }
-        let own = self.get(self.key.clone(), GetOptions::new()).await?;
+        let own = self.get(self.get_own_key()).await?;
         match own.kvs.is_empty() {
             true => Err(lost()),
             false => Ok(own),
         }
     }
 
-    async fn get(&mut self, key: Vec<u8>, options: GetOptions) -> Result<PbRangeResponse, Failure> {
+    fn get_own_key(&self) -> RangeRequest {
+        RangeRequest { key: self.key.clone(), ..Default::default() }
+    }
+
+    async fn get(&mut self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         self.servers
             .request_until_answered(RequestKind::Read, async |connection| {
-                Ok(connection.kv().get(key.clone(), Some(options.clone())).await?.0)
+                Ok(connection.kv().range(request.clone()).await?.into_inner())
             })
             .await
     }
 
     /// Waits until a key is deleted, at this revision or later.
-    async fn until_deleted(&self, key: Vec<u8>, revision: i64) -> Result<(), Failure> {
-        let mut watcher = Watcher::new(&self.settings, key, WatchOptions::new(), revision)?;
+    async fn until_deleted(&self, key: Bytes, start_revision: i64) -> Result<(), Failure> {
+        let request = WatchCreateRequest { key, start_revision, ..Default::default() };
+        let mut watcher = Watcher::new(&self.settings, request)?;
         loop {
             let response = watcher.next().await?;
             let is_deletion = |kind| kind == EventType::Delete as i32;
@@ -165,9 +179,9 @@ impl Contender {
     /// # Errors
     /// No server responds. The key is deleted when the lease expires.
     pub async fn leave(mut self) -> Result<(), Failure> {
-        let lease = self.lease;
+        let request = LeaseRevokeRequest { id: self.lease };
         let revoked = self.servers.request(RequestKind::Repeatable, async |connection| {
-            Ok(connection.client.lease_client().revoke(lease).await?)
+            Ok(connection.lease().lease_revoke(request).await?)
         });
         match revoked.await {
             // A lost response was repeated, or the lease has expired.

@@ -7,7 +7,6 @@ use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use proto::etcdserverpb::SnapshotRequest;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout};
 
@@ -71,8 +70,7 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let mut file = NamedTempFile::with_suffix_in(".part", directory).map_err(failed)?;
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
-    let mut client = MaintenanceClient::new(connection.channel);
-    let mut chunks = client.snapshot(SnapshotRequest {}).await?.into_inner();
+    let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
     // The last bytes so far are not hashed yet, since the stream ends with the hash.
     let (mut hash, mut end, mut version) = (Context::new(&SHA256), Vec::new(), String::new());

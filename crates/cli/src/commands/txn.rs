@@ -24,8 +24,9 @@ use std::io::{BufRead, Read};
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Parser;
-use etcd_client::proto::PbTxnRequest;
-use etcd_client::{Compare, CompareOp, Txn, TxnOp};
+use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::{bad_arguments, del, get, print_response, put};
 use crate::args::{DelArgs, GetArgs, Globals, PutArgs, TxnArgs};
@@ -33,6 +34,7 @@ use crate::connection::{RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::{parse_int, quote, unquote};
 use crate::print::Response;
+use crate::request::{compare, txn_op};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -63,11 +65,11 @@ pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
     let txn = read?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            connection.check_length(&PbTxnRequest::from(txn.clone()))?;
-            Ok(connection.kv().txn(txn.clone()).await?)
+            connection.check_length(&txn)?;
+            Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         })
         .await?;
-    print_response(&Response::Txn(response.0), settings.output)
+    print_response(&Response::Txn(response), settings.output)
 }
 
 /// The commands that a request in a script may begin with. A prefix of the name is enough.
@@ -81,18 +83,14 @@ const OPERATIONS: [&str; 3] = ["put", "get", "del"];
 fn read_script(
     input: &mut impl BufRead,
     mut announce: impl FnMut(&str) -> Result<(), Failure>,
-) -> Result<Txn, Failure> {
+) -> Result<TxnRequest, Failure> {
     announce("compares:")?;
-    let compares = part(input, parse_compare)?;
+    let compare = part(input, parse_compare)?;
     announce("success requests (get, put, del):")?;
     let success = part(input, operation)?;
     announce("failure requests (get, put, del):")?;
     let failure = part(input, operation)?;
-    Ok(assemble(compares, success, failure))
-}
-
-fn assemble(compares: Vec<Compare>, success: Vec<TxnOp>, failure: Vec<TxnOp>) -> Txn {
-    Txn::new().when(compares).and_then(success).or_else(failure)
+    Ok(TxnRequest { compare, success, failure })
 }
 
 /// Parses the lines up to the next empty one.
@@ -120,7 +118,7 @@ fn part<T>(
 }
 
 /// Parses a request such as `put key "a value"`.
-fn operation(line: &str) -> Result<TxnOp, Failure> {
+fn operation(line: &str) -> Result<RequestOp, Failure> {
     let words = split_words(line)?;
     if words.len() < 2 {
         return Err(Failure::new(
@@ -140,18 +138,15 @@ fn operation(line: &str) -> Result<TxnOp, Failure> {
         Some(&"put") => {
             let args = PutArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
             // Standard input has the script, not a value.
-            let request = put::request(&args, &mut std::io::empty(), 0)?;
-            Ok(TxnOp::put(request.key, request.value, Some(request.options)))
+            Ok(txn_op(Request::RequestPut(put::request(&args, &mut std::io::empty(), 0)?)))
         }
         Some(&"get") => {
             let args = GetArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
-            let (key, options) = get::request(&args)?;
-            Ok(TxnOp::get(key, Some(options)))
+            Ok(txn_op(Request::RequestRange(get::request(&args)?)))
         }
         Some(_) => {
             let args = DelArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
-            let (key, options) = del::request(&args)?;
-            Ok(TxnOp::delete(key, Some(options)))
+            Ok(txn_op(Request::RequestDeleteRange(del::request(&args)?)))
         }
         None => Err(invalid(None)),
     }
@@ -179,25 +174,12 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
                 .with_hint(error)
         })
     };
-    let operator = |op| {
-        operator(op)
-            .ok_or_else(|| malformed(format!(" (unknown operator {})", quote(op.as_bytes()))))
-    };
     // The target and the number are checked before the operator, as in etcdctl.
-    match target {
-        "ver" | "version" => {
-            let number = number()?;
-            Ok(Compare::version(key, operator(op)?, number))
-        }
-        "c" | "create" => {
-            let number = number()?;
-            Ok(Compare::create_revision(key, operator(op)?, number))
-        }
-        "m" | "mod" => {
-            let number = number()?;
-            Ok(Compare::mod_revision(key, operator(op)?, number))
-        }
-        "val" | "value" => Ok(Compare::value(key, operator(op)?, value)),
+    let operand = match target {
+        "ver" | "version" => TargetUnion::Version(number()?),
+        "c" | "create" => TargetUnion::CreateRevision(number()?),
+        "m" | "mod" => TargetUnion::ModRevision(number()?),
+        "val" | "value" => TargetUnion::Value(value.into()),
         "lease" => {
             let text = String::from_utf8_lossy(&value);
             let lease = parse_int(&text, 16).map_err(|error| {
@@ -206,10 +188,13 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
                     format!("bad lease ID ({error}), expecting ID in Hex"),
                 )
             })?;
-            Ok(Compare::lease(key, operator(op)?, lease))
+            TargetUnion::Lease(lease)
         }
-        _ => Err(malformed(format!(" (unknown target {target})"))),
-    }
+        _ => return Err(malformed(format!(" (unknown target {target})"))),
+    };
+    let result = operator(op)
+        .ok_or_else(|| malformed(format!(" (unknown operator {})", quote(op.as_bytes()))))?;
+    Ok(compare(key.into(), result, operand))
 }
 
 /// The parts of `"key") op "value"` that could be parsed.
@@ -234,12 +219,12 @@ fn scan(text: &str) -> Scanned<'_> {
     scanned
 }
 
-fn operator(text: &str) -> Option<CompareOp> {
+fn operator(text: &str) -> Option<CompareResult> {
     match text {
-        "=" => Some(CompareOp::Equal),
-        "!=" => Some(CompareOp::NotEqual),
-        ">" => Some(CompareOp::Greater),
-        "<" => Some(CompareOp::Less),
+        "=" => Some(CompareResult::Equal),
+        "!=" => Some(CompareResult::NotEqual),
+        ">" => Some(CompareResult::Greater),
+        "<" => Some(CompareResult::Less),
         _ => None,
     }
 }
@@ -369,8 +354,10 @@ mod tests {
         }
         let read = parse_compare("mod(\"k\\x00\")  > `7` and more")
             .expect("the text after the condition is ignored");
-        let meant = Compare::mod_revision(b"k\0".to_vec(), CompareOp::Greater, 7);
-        assert_eq!(format!("{read:?}"), format!("{meant:?}"));
+        assert_eq!(
+            read,
+            compare("k\0".into(), CompareResult::Greater, TargetUnion::ModRevision(7))
+        );
     }
 
     #[test]

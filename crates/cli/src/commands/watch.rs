@@ -7,9 +7,10 @@ use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
 use std::thread;
 
+use bytes::Bytes;
 use clap::Parser;
-use etcd_client::WatchOptions;
-use etcd_client::proto::PbEvent;
+use proto::etcdserverpb::WatchCreateRequest;
+use proto::mvccpb::Event;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, LocalSet};
 
@@ -20,6 +21,7 @@ use crate::connection::watch::{Watcher, cancel_reason};
 use crate::failure::{Exit, Failure};
 use crate::go::quote;
 use crate::print::{Response, event_type};
+use crate::request::{prefix_end, range_start};
 use crate::settings::{Settings, watch_variable};
 use crate::{terminal, usage};
 
@@ -71,7 +73,8 @@ struct Request {
     command: Vec<OsString>,
     prefix: bool,
     revision: i64,
-    options: WatchOptions,
+    prev_kv: bool,
+    progress_notify: bool,
 }
 
 impl Request {
@@ -99,19 +102,13 @@ impl Request {
                 )));
             }
         };
-        let mut options = WatchOptions::new();
-        if args.prev_kv {
-            options = options.with_prev_key();
-        }
-        if args.progress_notify {
-            options = options.with_progress_notify();
-        }
         Ok(Request {
             words: words.to_vec(),
             command: args.command.clone(),
             prefix: args.prefix,
             revision: args.rev,
-            options,
+            prev_kv: args.prev_kv,
+            progress_notify: args.progress_notify,
         })
     }
 
@@ -120,18 +117,25 @@ impl Request {
     /// # Errors
     /// There are too many arguments, or an endpoint is malformed.
     fn watcher(&self, settings: &Settings) -> Result<Watcher, Failure> {
-        let options = self.options.clone();
-        let (key, options) = match self.words.as_slice() {
+        let (key, range_end) = match self.words.as_slice() {
             [_, _] if self.prefix => {
                 return Err(bad_arguments("`range_end` and `--prefix` are mutually exclusive"));
             }
-            [key] if self.prefix => (key, options.with_prefix()),
-            [key] => (key, options),
-            [key, end] => (key, options.with_range(bytes(end))),
+            [key] if self.prefix => (range_start(&bytes(key)), prefix_end(&bytes(key))),
+            [key] => (bytes(key), Bytes::new()),
+            [key, end] => (bytes(key), bytes(end)),
             // etcdctl would watch only the first key then.
             _ => return Err(bad_arguments(BAD_NUMBER)),
         };
-        Watcher::new(settings, bytes(key), options, self.revision)
+        let request = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.revision,
+            prev_kv: self.prev_kv,
+            progress_notify: self.progress_notify,
+            ..Default::default()
+        };
+        Watcher::new(settings, request)
     }
 }
 
@@ -194,7 +198,7 @@ fn print_cancellation(reason: &str) {
 ///
 /// # Errors
 /// It cannot be started, or has failed.
-async fn run_command(command: &[OsString], revision: i64, event: &PbEvent) -> Result<(), Failure> {
+async fn run_command(command: &[OsString], revision: i64, event: &Event) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
     let variables = [
         ("ETCD_WATCH_REVISION", revision.to_string()),

@@ -7,11 +7,12 @@
 
 use std::time::Duration;
 
-use etcd_client::proto::PbLeaseKeepAliveResponse;
-use etcd_client::{Error, LeaseKeepAliveStream, LeaseKeeper};
+use proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::Streaming;
 
-use super::Servers;
+use super::{Servers, request_stream};
 use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
 
@@ -28,7 +29,7 @@ pub struct KeepAlive {
     due: Instant,
     /// The time for one attempt to renew it.
     attempt_timeout: Duration,
-    stream: Option<(LeaseKeeper, LeaseKeepAliveStream)>,
+    stream: Option<(mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>)>,
 }
 
 impl KeepAlive {
@@ -67,7 +68,7 @@ impl KeepAlive {
     ///
     /// # Errors
     /// The servers reject the renewal, or none answers the first one within the command timeout.
-    pub async fn renew(&mut self) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
+    pub async fn renew(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         sleep_until(self.due).await;
         match self.expires {
             Some(expires) => {
@@ -81,7 +82,7 @@ impl KeepAlive {
     async fn renew_somewhere(
         &mut self,
         give_up: Option<Instant>,
-    ) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
+    ) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         loop {
             match self.ask().await {
                 outcome if give_up.is_some_and(|time| Instant::now() >= time) => return outcome,
@@ -97,30 +98,27 @@ impl KeepAlive {
     }
 
     /// Renews the lease at one server. `None` if the lease does not exist.
-    async fn ask(&mut self) -> Result<Option<PbLeaseKeepAliveResponse>, Failure> {
+    async fn ask(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         let sent = Instant::now();
         let deadline = sent + self.attempt_timeout;
+        let request = LeaseKeepAliveRequest { id: self.id };
         // The stream is put back after the response. So if this future is dropped before, the
         // response is not taken for that of a later renewal.
-        let (mut keeper, mut responses) = match self.stream.take() {
-            Some(stream) => stream,
+        let (requests, mut responses) = match self.stream.take() {
+            Some((requests, responses)) => {
+                requests.send(request).await.map_err(|_| ended())?;
+                (requests, responses)
+            }
             None => {
-                let connection = self.servers.connect(deadline).await?;
-                let mut client = connection.client.lease_client();
-                // This renews the lease too, but does not return the response. So the first
-                // renewal on a connection is sent twice.
-                match timeout_at(deadline, client.keep_alive(self.id)).await {
-                    Ok(Ok(stream)) => stream,
-                    Ok(Err(Error::LeaseKeepAliveError(_))) => return Ok(None),
-                    Ok(Err(error)) => return Err(error.into()),
-                    Err(_) => return Err(Failure::deadline()),
-                }
+                let mut client = self.servers.connect(deadline).await?.lease();
+                let (requests, queued) = request_stream(request);
+                let opened = timeout_at(deadline, client.lease_keep_alive(queued)).await;
+                (requests, opened.map_err(|_| Failure::deadline())??.into_inner())
             }
         };
-        keeper.keep_alive().await.map_err(|_| ended())?;
         let response = timeout_at(deadline, responses.message()).await;
-        let response = response.map_err(|_| Failure::deadline())??.ok_or_else(ended)?.0;
-        self.stream = Some((keeper, responses));
+        let response = response.map_err(|_| Failure::deadline())??.ok_or_else(ended)?;
+        self.stream = Some((requests, responses));
         if response.ttl <= 0 {
             return Ok(None);
         }

@@ -13,21 +13,27 @@ pub mod lease;
 mod target;
 pub mod watch;
 
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use etcd_client::{Client, ConnectOptions, KvClient};
 use prost::Message;
 use proto::etcdserverpb::AuthenticateRequest;
 use proto::etcdserverpb::auth_client::AuthClient;
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use target::Target;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderValue, Request};
-use tonic::transport::Channel;
-use tower::util::BoxCloneSyncService;
-use tower::{BoxError, ServiceExt as _};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+use tonic::transport::channel::{Channel, ResponseFuture};
+use tower_service::Service;
 
 use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
@@ -52,6 +58,12 @@ const LOGIN_ERRORS: [&str; 3] = [
 /// How often a request is repeated with a new token. Each change of users outdates a JWT.
 const MAX_LOGINS: usize = 10;
 
+/// The capacity of a stream's queue of unsent requests.
+const STREAM_CAPACITY: usize = 100;
+
+/// A type-erased future of a command or a request.
+pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+
 /// The kind of a request, which decides whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
@@ -65,25 +77,18 @@ pub enum RequestKind {
     Maintenance,
 }
 
-/// The limits for messages, in bytes.
-#[derive(Clone, Copy)]
-struct Limits {
-    request: usize,
-    response: usize,
-}
-
-/// A connection to one server.
+/// A connection to one server, and the transport of all generated gRPC clients.
 #[derive(Clone)]
 pub struct Connection {
-    /// The client of the etcd API.
-    pub client: Client,
-    /// The channel, for requests that the client does not support. It adds the token.
-    pub channel: etcd_client::Channel,
-    limits: Limits,
+    channel: Channel,
+    /// The gRPC metadata that is added to every request.
+    metadata: HeaderMap,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
 }
 
 impl Connection {
-    /// Creates the client for an open channel, and logs in.
+    /// Wraps an open channel, and logs in.
     ///
     /// # Errors
     /// The login failed. The request was not sent yet.
@@ -92,39 +97,43 @@ impl Connection {
         channel: Channel,
         require_leader: bool,
     ) -> Result<Connection, Failure> {
-        let token = log_in(settings, channel.clone()).await.map_err(|failure| {
+        let mut connection = Connection {
+            channel,
+            metadata: HeaderMap::new(),
+            max_request_bytes: settings.max_request_bytes,
+            max_response_bytes: settings.max_recv_bytes,
+        };
+        let token = log_in(settings, connection.clone()).await.map_err(|failure| {
             let retry = match failure.retry {
                 Retry::Never => Retry::Never,
                 Retry::Reads | Retry::All => Retry::All,
             };
             Failure { exit: Exit::BadConnection, retry, ..failure }
         })?;
-        let token = token.map(HeaderValue::try_from).transpose();
-        let token =
-            token.map_err(|_| Failure::new(Exit::BadArguments, "the token is malformed"))?;
-        let channel = channel.map_request(move |mut request: Request<Body>| {
-            if let Some(token) = &token {
-                request.headers_mut().insert("token", token.clone());
-            }
-            request
-        });
-        let channel =
-            etcd_client::Channel::Custom(BoxCloneSyncService::new(channel.map_err(BoxError::from)));
-        let options = ConnectOptions::new().with_require_leader(require_leader);
-        let client = Client::from_channel(channel.clone(), Some(options)).await?;
-        Ok(Connection {
-            client,
-            channel,
-            limits: Limits {
-                request: settings.max_request_bytes,
-                response: settings.max_recv_bytes,
-            },
-        })
+        if let Some(token) = token {
+            let token = HeaderValue::try_from(token)
+                .map_err(|_| Failure::new(Exit::BadArguments, "the token is malformed"))?;
+            connection.metadata.insert("token", token);
+        }
+        if require_leader {
+            connection.metadata.insert("hasleader", HeaderValue::from_static("true"));
+        }
+        Ok(connection)
     }
 
-    /// The client for keys, with the limit for responses.
-    pub fn kv(&self) -> KvClient {
-        self.client.kv_client().max_decoding_message_size(self.limits.response)
+    /// A client of the KV service, with the configured limit on response size.
+    pub fn kv(&self) -> KvClient<Connection> {
+        KvClient::new(self.clone()).max_decoding_message_size(self.max_response_bytes)
+    }
+
+    /// A client of the Lease service.
+    pub fn lease(&self) -> LeaseClient<Connection> {
+        LeaseClient::new(self.clone())
+    }
+
+    /// A client of the Maintenance service.
+    pub fn maintenance(&self) -> MaintenanceClient<Connection> {
+        MaintenanceClient::new(self.clone())
     }
 
     /// Rejects a request that is too long, before it is sent.
@@ -133,20 +142,45 @@ impl Connection {
     /// It is too long.
     pub fn check_length(&self, request: &impl Message) -> Result<(), Failure> {
         let size = request.encoded_len();
-        if size > self.limits.request {
-            return Err(Failure::too_long(size, self.limits.request));
+        if size > self.max_request_bytes {
+            return Err(Failure::too_long(size, self.max_request_bytes));
         }
         Ok(())
     }
 }
 
+impl Service<Request<Body>> for Connection {
+    type Response = Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        request.headers_mut().extend(self.metadata.clone());
+        self.channel.call(request)
+    }
+}
+
+/// Creates the request side of a bidirectional stream, with `first` already queued.
+///
+/// etcd sends its response headers only with the first response, and tonic's call does not return
+/// before the headers arrive. A call with an empty queue would therefore hang.
+fn request_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
+    let (sender, receiver) = mpsc::channel(STREAM_CAPACITY);
+    sender.try_send(first).expect("a new queue has capacity");
+    (sender, ReceiverStream::new(receiver))
+}
+
 /// The token for a new connection, if one is needed.
-async fn log_in(settings: &Settings, channel: Channel) -> Result<Option<String>, Failure> {
+async fn log_in(settings: &Settings, connection: Connection) -> Result<Option<String>, Failure> {
     let user = settings.user.clone().filter(|(_, password)| !password.is_empty());
     let (Some((name, password)), None) = (user, &settings.token) else {
         return Ok(settings.token.clone());
     };
-    match AuthClient::new(channel).authenticate(AuthenticateRequest { name, password }).await {
+    match AuthClient::new(connection).authenticate(AuthenticateRequest { name, password }).await {
         Ok(answer) => Ok(Some(answer.into_inner().token)),
         // If the server has no users, the command continues without a login, as in etcdctl.
         Err(status) if status.message() == NO_AUTH => Ok(None),
@@ -289,12 +323,29 @@ impl Servers {
         kind: RequestKind,
         ask: impl AsyncFn(Connection) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        // The closure's type is erased, so that the retry loop is compiled once, not per request.
+        let response = Cell::new(None);
+        let attempt = |connection| -> BoxFuture<'_> {
+            let (response, sent) = (&response, ask(connection));
+            Box::pin(async move { sent.await.map(|value| response.set(Some(value))) })
+        };
+        let retried: BoxFuture<'_> = Box::pin(self.retry(kind, &attempt));
+        retried.await?;
+        Ok(response.take().expect("a successful attempt stores its response"))
+    }
+
+    /// The retry loop of [`Servers::request`].
+    async fn retry<'a>(
+        &mut self,
+        kind: RequestKind,
+        attempt: &dyn Fn(Connection) -> BoxFuture<'a>,
+    ) -> Result<(), Failure> {
         let deadline = Instant::now() + self.settings.command_timeout;
         let mut last: Option<String> = None;
         let mut logins = 0;
         loop {
             let outcome = match self.connect(deadline).await {
-                Ok(connection) => timeout_at(deadline, ask(connection))
+                Ok(connection) => timeout_at(deadline, attempt(connection))
                     .await
                     .unwrap_or_else(|_| Err(timed_out(self.name(), kind))),
                 Err(failure) => Err(with_last_error(failure, &last)),

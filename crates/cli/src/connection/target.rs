@@ -128,9 +128,10 @@ impl Target {
 
     async fn open(&self) -> Result<Channel, String> {
         let (socket, host) = self.open_socket().await?;
-        let Some(tls) = &self.tls else { return self.open_channel(socket).await };
+        let Some(tls) = &self.tls else { return self.open_channel(Box::new(socket)).await };
         let stream = tls.connect(socket, host, "h2").await;
-        self.open_channel(stream.map_err(|error| format!("TLS failed: {error}"))?).await
+        let stream = stream.map_err(|error| format!("TLS failed: {error}"))?;
+        self.open_channel(Box::new(stream)).await
     }
 
     /// Connects. Also returns the host that the server's certificate must have.
@@ -154,10 +155,7 @@ impl Target {
         }
     }
 
-    async fn open_channel<S>(&self, stream: S) -> Result<Channel, String>
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
+    async fn open_channel(&self, stream: Box<dyn Io>) -> Result<Channel, String> {
         let (stream, protocol) = DetectingStream::new(stream);
         let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
         let closed = match self.tls {
@@ -194,12 +192,17 @@ async fn fetch(
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
+/// A connection with or without TLS. It is boxed so that tonic's transport is compiled only once.
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
+
 /// A connector for one open connection. If that breaks, the channel must not open another one,
 /// since it does not know whether the request may be retried.
-struct SingleConnector<S>(Option<DetectingStream<S>>);
+struct SingleConnector(Option<DetectingStream>);
 
-impl<S> Service<Uri> for SingleConnector<S> {
-    type Response = TokioIo<DetectingStream<S>>;
+impl Service<Uri> for SingleConnector {
+    type Response = TokioIo<DetectingStream>;
     type Error = io::Error;
     type Future = Ready<Result<Self::Response, io::Error>>;
 
@@ -259,16 +262,16 @@ impl Protocol {
 }
 
 /// A connection that reports the protocol of the server.
-pub struct DetectingStream<S> {
-    stream: S,
+struct DetectingStream {
+    stream: Box<dyn Io>,
     first_bytes: Vec<u8>,
     report: Option<oneshot::Sender<Result<Protocol, String>>>,
 }
 
-impl<S> DetectingStream<S> {
+impl DetectingStream {
     /// Wraps a connection. The receiver gets the protocol, or an error if the connection ends
     /// before.
-    pub fn new(stream: S) -> (DetectingStream<S>, oneshot::Receiver<Result<Protocol, String>>) {
+    fn new(stream: Box<dyn Io>) -> (DetectingStream, oneshot::Receiver<Result<Protocol, String>>) {
         let (report, protocol) = oneshot::channel();
         (DetectingStream { stream, first_bytes: Vec::new(), report: Some(report) }, protocol)
     }
@@ -288,7 +291,7 @@ impl<S> DetectingStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for DetectingStream<S> {
+impl AsyncRead for DetectingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -310,7 +313,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for DetectingStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for DetectingStream<S> {
+impl AsyncWrite for DetectingStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

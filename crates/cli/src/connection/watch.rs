@@ -9,39 +9,35 @@
 //!   server 2                             from 11:  11 12 …
 //! ```
 
-use etcd_client::proto::PbWatchResponse;
-use etcd_client::{WatchOptions, WatchStream};
+use proto::etcdserverpb::watch_client::WatchClient;
+use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
+use tonic::Streaming;
 
-use super::Servers;
+use super::{Servers, request_stream};
 use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
 
 /// A watch of a key or a range.
 pub struct Watcher {
     servers: Servers,
-    key: Vec<u8>,
-    options: WatchOptions,
+    request: WatchCreateRequest,
     /// The first revision whose changes were not returned yet. 0 means the one after the creation
     /// of the watch.
     next_revision: i64,
-    stream: Option<WatchStream>,
+    stream: Option<(mpsc::Sender<WatchRequest>, Streaming<WatchResponse>)>,
 }
 
 impl Watcher {
-    /// Prepares a watch that begins with the changes of `revision`, or with those after its
-    /// creation if that is 0. `options` must not have a revision.
+    /// Prepares a watch. It is created on a server by the first call of [`Watcher::next`].
     ///
     /// # Errors
     /// An endpoint is malformed.
-    pub fn new(
-        settings: &Settings,
-        key: Vec<u8>,
-        options: WatchOptions,
-        revision: i64,
-    ) -> Result<Watcher, Failure> {
+    pub fn new(settings: &Settings, request: WatchCreateRequest) -> Result<Watcher, Failure> {
         let servers = Servers::with_leader(settings)?;
-        Ok(Watcher { servers, key, options, next_revision: revision, stream: None })
+        Ok(Watcher { servers, next_revision: request.start_revision, request, stream: None })
     }
 
     /// Waits for the next changes, for a notification about the progress, or for the end of the
@@ -50,7 +46,7 @@ impl Watcher {
     ///
     /// # Errors
     /// A server rejects the request, and another one would reject it too.
-    pub async fn next(&mut self) -> Result<PbWatchResponse, Failure> {
+    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
         loop {
             match self.receive().await {
                 Ok(response) => {
@@ -70,35 +66,39 @@ impl Watcher {
 
     /// Asks the server for a notification about the progress. Does nothing without a connection.
     pub async fn request_progress(&mut self) {
-        if let Some(stream) = &mut self.stream {
+        if let Some((requests, _)) = &self.stream {
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // If the connection has just broken, `next` notices it.
-            let _ = stream.request_progress().await;
+            let _ = requests.send(WatchRequest { request_union: Some(request) }).await;
         }
     }
 
     /// Receives one response, from a new stream if there is none.
-    async fn receive(&mut self) -> Result<PbWatchResponse, Failure> {
-        let stream = match &mut self.stream {
+    async fn receive(&mut self) -> Result<WatchResponse, Failure> {
+        let (_, responses) = match &mut self.stream {
             Some(stream) => stream,
             None => {
                 let deadline = Instant::now() + self.servers.settings.command_timeout;
                 let connection = self.servers.connect(deadline).await?;
-                let options = self.options.clone().with_start_revision(self.next_revision);
-                let mut client = connection
-                    .client
-                    .watch_client()
-                    .max_decoding_message_size(connection.limits.response);
-                let created = timeout_at(deadline, client.watch(self.key.clone(), Some(options)));
-                let created = created.await.map_err(|_| Failure::deadline())?;
-                self.stream.insert(created?)
+                let limit = connection.max_response_bytes;
+                let mut client = WatchClient::new(connection).max_decoding_message_size(limit);
+                let create = WatchCreateRequest {
+                    start_revision: self.next_revision,
+                    ..self.request.clone()
+                };
+                let request_union = Some(RequestUnion::CreateRequest(create));
+                let (requests, queued) = request_stream(WatchRequest { request_union });
+                let opened = timeout_at(deadline, client.watch(queued)).await;
+                let responses = opened.map_err(|_| Failure::deadline())??.into_inner();
+                self.stream.insert((requests, responses))
             }
         };
-        match stream.message().await? {
-            Some(response) if self.servers.needs_login(response.cancel_reason()) => Err(Failure {
+        match responses.message().await? {
+            Some(response) if self.servers.needs_login(&response.cancel_reason) => Err(Failure {
                 retry: Retry::All,
-                ..Failure::new(Exit::Error, response.cancel_reason())
+                ..Failure::new(Exit::Error, &response.cancel_reason)
             }),
-            Some(response) => Ok(response.0),
+            Some(response) => Ok(response),
             None => {
                 let failure = Failure::new(Exit::Error, "the server has ended the watch");
                 Err(Failure { retry: Retry::Reads, ..failure })
@@ -108,7 +108,7 @@ impl Watcher {
 
     /// Updates `next_revision`. Returns the response, unless it only confirms the creation of the
     /// watch.
-    fn advance(&mut self, response: PbWatchResponse) -> Option<PbWatchResponse> {
+    fn advance(&mut self, response: WatchResponse) -> Option<WatchResponse> {
         if response.canceled {
             return Some(response);
         }
@@ -131,10 +131,10 @@ impl Watcher {
 }
 
 /// Why the server has ended a watch.
-pub fn cancel_reason(response: &PbWatchResponse) -> &str {
+pub fn cancel_reason(response: &WatchResponse) -> &str {
     match response {
-        PbWatchResponse { compact_revision: 1.., .. } => COMPACTED,
-        PbWatchResponse { cancel_reason, .. } if !cancel_reason.is_empty() => cancel_reason,
+        WatchResponse { compact_revision: 1.., .. } => COMPACTED,
+        WatchResponse { cancel_reason, .. } if !cancel_reason.is_empty() => cancel_reason,
         _ => "etcdserver: mvcc: required revision is a future revision",
     }
 }
@@ -144,33 +144,34 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 
 #[cfg(test)]
 mod tests {
-    use etcd_client::proto::{PbEvent, PbKeyValue, PbResponseHeader};
+    use proto::etcdserverpb::ResponseHeader;
+    use proto::mvccpb::{Event, KeyValue};
 
     use super::*;
     use crate::args::Globals;
 
-    fn watcher(revision: i64) -> Watcher {
+    fn watcher(start_revision: i64) -> Watcher {
         let settings = Settings::resolve(&Globals::default()).expect("the defaults");
-        Watcher::new(&settings, b"key".to_vec(), WatchOptions::new(), revision)
+        Watcher::new(&settings, WatchCreateRequest { start_revision, ..Default::default() })
             .expect("the endpoint is an address")
     }
 
-    fn response(revision: i64, changes: &[i64]) -> PbWatchResponse {
-        let event = |revision: &i64| PbEvent {
-            kv: Some(PbKeyValue { mod_revision: *revision, ..PbKeyValue::default() }),
-            ..PbEvent::default()
+    fn response(revision: i64, changes: &[i64]) -> WatchResponse {
+        let event = |revision: &i64| Event {
+            kv: Some(KeyValue { mod_revision: *revision, ..KeyValue::default() }),
+            ..Event::default()
         };
-        PbWatchResponse {
-            header: Some(PbResponseHeader { revision, ..PbResponseHeader::default() }),
+        WatchResponse {
+            header: Some(ResponseHeader { revision, ..ResponseHeader::default() }),
             events: changes.iter().map(event).collect(),
-            ..PbWatchResponse::default()
+            ..WatchResponse::default()
         }
     }
 
     #[test]
     fn a_watch_continues_after_the_last_change() {
         let mut watcher = watcher(0);
-        let created = PbWatchResponse { created: true, ..response(7, &[]) };
+        let created = WatchResponse { created: true, ..response(7, &[]) };
         assert!(watcher.advance(created.clone()).is_none());
         assert_eq!(watcher.next_revision, 8);
         assert!(watcher.advance(response(12, &[9, 10])).is_some());

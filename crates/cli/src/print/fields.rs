@@ -2,13 +2,14 @@
 
 use std::fmt::Display;
 
-use etcd_client::proto::{
-    PbDeleteResponse, PbHashKvResponse, PbKeyValue, PbLeaseTimeToLiveResponse,
-    PbMemberListResponse, PbPutResponse, PbRangeResponse, PbResponseHeader, PbStatusResponse,
-    PbTxnOpResponse, PbTxnResponse, PbWatchResponse,
+use proto::etcdserverpb::{
+    AlarmResponse, DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse,
+    MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
+    WatchResponse, response_op,
 };
+use proto::mvccpb::KeyValue;
 
-use super::{Alarms, AuthAnswer, AuthContent, Health, Response, event_type};
+use super::{AuthAnswer, AuthContent, Health, Response, alarm_name, event_type};
 use crate::go::{format_duration, quote};
 
 /// Formats a response. `None` if the format does not support it. `hex` affects ids, not keys and
@@ -54,7 +55,7 @@ struct Fields {
 }
 
 impl Fields {
-    fn put(&mut self, response: &PbPutResponse) {
+    fn put(&mut self, response: &PutResponse) {
         self.header(response.header.as_ref());
         if let Some(previous) = &response.prev_kv {
             self.key_value("Prev", previous);
@@ -83,34 +84,34 @@ impl Fields {
         Some(())
     }
 
-    fn get(&mut self, response: &PbRangeResponse) {
+    fn get(&mut self, response: &RangeResponse) {
         self.header(response.header.as_ref());
         response.kvs.iter().for_each(|kv| self.key_value("", kv));
         self.field("More", response.more);
         self.field("Count", response.count);
     }
 
-    fn del(&mut self, response: &PbDeleteResponse) {
+    fn del(&mut self, response: &DeleteRangeResponse) {
         self.header(response.header.as_ref());
         self.field("Deleted", response.deleted);
         response.prev_kvs.iter().for_each(|kv| self.key_value("Prev", kv));
     }
 
-    fn txn(&mut self, response: &PbTxnResponse) {
+    fn txn(&mut self, response: &TxnResponse) {
         self.header(response.header.as_ref());
         self.field("Succeeded", response.succeeded);
         for operation in &response.responses {
             match &operation.response {
-                Some(PbTxnOpResponse::ResponsePut(response)) => self.put(response),
-                Some(PbTxnOpResponse::ResponseRange(response)) => self.get(response),
-                Some(PbTxnOpResponse::ResponseDeleteRange(response)) => self.del(response),
-                Some(PbTxnOpResponse::ResponseTxn(response)) => self.txn(response),
+                Some(response_op::Response::ResponsePut(response)) => self.put(response),
+                Some(response_op::Response::ResponseRange(response)) => self.get(response),
+                Some(response_op::Response::ResponseDeleteRange(response)) => self.del(response),
+                Some(response_op::Response::ResponseTxn(response)) => self.txn(response),
                 None => self.quoted("Unknown", b"<nil>"),
             }
         }
     }
 
-    fn changes(&mut self, response: &PbWatchResponse) {
+    fn changes(&mut self, response: &WatchResponse) {
         self.header(response.header.as_ref());
         for event in &response.events {
             self.field("Type", event_type(event));
@@ -121,19 +122,19 @@ impl Fields {
         }
     }
 
-    fn lease(&mut self, header: Option<&PbResponseHeader>, id: i64, ttl: i64) {
+    fn lease(&mut self, header: Option<&ResponseHeader>, id: i64, ttl: i64) {
         self.header(header);
         self.lease_id("ID", id);
         self.field("TTL", ttl);
     }
 
-    fn lease_time(&mut self, response: &PbLeaseTimeToLiveResponse) {
+    fn lease_time(&mut self, response: &LeaseTimeToLiveResponse) {
         self.lease(response.header.as_ref(), response.id, response.ttl);
         self.field("GrantedTTL", response.granted_ttl);
         response.keys.iter().for_each(|key| self.quoted("Key", key));
     }
 
-    fn members(&mut self, list: &PbMemberListResponse) {
+    fn members(&mut self, list: &MemberListResponse) {
         self.header(list.header.as_ref());
         for member in &list.members {
             self.id("ID", member.id);
@@ -145,11 +146,11 @@ impl Fields {
         }
     }
 
-    fn alarms(&mut self, alarms: &Alarms) {
+    fn alarms(&mut self, alarms: &AlarmResponse) {
         self.header(alarms.header.as_ref());
-        for (member, number) in &alarms.raised {
-            self.id("MemberID", *member);
-            self.field("AlarmType", Alarms::name(*number));
+        for raised in &alarms.alarms {
+            self.id("MemberID", raised.member_id);
+            self.field("AlarmType", alarm_name(raised.alarm));
             self.end();
         }
     }
@@ -162,7 +163,7 @@ impl Fields {
         self.end();
     }
 
-    fn status(&mut self, endpoint: &str, status: &PbStatusResponse) {
+    fn status(&mut self, endpoint: &str, status: &StatusResponse) {
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         self.header(status.header.as_ref());
         self.quoted("Version", status.version.as_bytes());
@@ -182,7 +183,7 @@ impl Fields {
         self.end();
     }
 
-    fn hash(&mut self, endpoint: &str, hash: &PbHashKvResponse) {
+    fn hash(&mut self, endpoint: &str, hash: &HashKvResponse) {
         self.header(hash.header.as_ref());
         self.quoted("Endpoint", endpoint.as_bytes());
         self.field("Hash", hash.hash);
@@ -190,7 +191,7 @@ impl Fields {
         self.end();
     }
 
-    fn header(&mut self, header: Option<&PbResponseHeader>) {
+    fn header(&mut self, header: Option<&ResponseHeader>) {
         let header = header.cloned().unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
@@ -201,7 +202,7 @@ impl Fields {
         self.field("RaftTerm", header.raft_term);
     }
 
-    fn key_value(&mut self, prefix: &str, kv: &PbKeyValue) {
+    fn key_value(&mut self, prefix: &str, kv: &KeyValue) {
         self.quoted(&format!("{prefix}Key"), &kv.key);
         self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
         self.field(&format!("{prefix}ModRevision"), kv.mod_revision);

@@ -5,11 +5,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_client::proto::{
-    PbDeleteResponse, PbEvent, PbHashKvResponse, PbKeyValue, PbLeaseTimeToLiveResponse, PbMember,
-    PbPutResponse, PbRangeResponse, PbResponseHeader, PbStatusResponse, PbTxnOpResponse,
-    PbTxnResponse, PbWatchResponse,
+use proto::etcdserverpb::{
+    DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse, Member, PutResponse,
+    RangeResponse, ResponseHeader, StatusResponse, TxnResponse, WatchResponse, response_op,
 };
+use proto::mvccpb::{Event, KeyValue};
 
 use super::{AuthAnswer, AuthContent, Health, Response};
 use crate::go::format_duration;
@@ -47,8 +47,11 @@ pub fn render(answer: &Response, hex: bool) -> String {
             members(changed.header.as_ref(), changed.member.as_ref(), &changed.members, hex)
         }
         Response::Alarms(alarms) => {
-            let raised = alarms.raised.iter().map(|(member, number)| {
-                Object::new().number("memberID", *member).number("alarm", *number).end()
+            let raised = alarms.alarms.iter().map(|raised| {
+                Object::new()
+                    .number("memberID", raised.member_id)
+                    .number("alarm", raised.alarm)
+                    .end()
             });
             let response_header = alarms.header.as_ref().map(header);
             Object::new().optional("header", response_header).list("alarms", raised).end()
@@ -141,14 +144,14 @@ fn auth(answer: &AuthAnswer) -> String {
     object.end()
 }
 
-fn put(response: &PbPutResponse) -> String {
+fn put(response: &PutResponse) -> String {
     Object::new()
         .optional("header", response.header.as_ref().map(header))
         .optional("prev_kv", response.prev_kv.as_ref().map(key_value))
         .end()
 }
 
-fn range(response: &PbRangeResponse) -> String {
+fn range(response: &RangeResponse) -> String {
     Object::new()
         .optional("header", response.header.as_ref().map(header))
         .list("kvs", response.kvs.iter().map(key_value))
@@ -157,7 +160,7 @@ fn range(response: &PbRangeResponse) -> String {
         .end()
 }
 
-fn delete(response: &PbDeleteResponse) -> String {
+fn delete(response: &DeleteRangeResponse) -> String {
     Object::new()
         .optional("header", response.header.as_ref().map(header))
         .number("deleted", response.deleted)
@@ -165,19 +168,19 @@ fn delete(response: &PbDeleteResponse) -> String {
         .end()
 }
 
-fn txn(response: &PbTxnResponse) -> String {
+fn txn(response: &TxnResponse) -> String {
     let operations = response.responses.iter().map(|operation| {
         let content = match &operation.response {
-            Some(PbTxnOpResponse::ResponseRange(response)) => {
+            Some(response_op::Response::ResponseRange(response)) => {
                 Object::new().raw("response_range", &range(response))
             }
-            Some(PbTxnOpResponse::ResponsePut(response)) => {
+            Some(response_op::Response::ResponsePut(response)) => {
                 Object::new().raw("response_put", &put(response))
             }
-            Some(PbTxnOpResponse::ResponseDeleteRange(response)) => {
+            Some(response_op::Response::ResponseDeleteRange(response)) => {
                 Object::new().raw("response_delete_range", &delete(response))
             }
-            Some(PbTxnOpResponse::ResponseTxn(response)) => {
+            Some(response_op::Response::ResponseTxn(response)) => {
                 Object::new().raw("response_txn", &txn(response))
             }
             None => Object::new(),
@@ -193,7 +196,7 @@ fn txn(response: &PbTxnResponse) -> String {
 
 /// In etcdctl, this response is a Go struct, not a message of the API. So its fields have their Go
 /// names, and none is omitted.
-fn watch(response: &PbWatchResponse) -> String {
+fn watch(response: &WatchResponse) -> String {
     Object::new()
         .raw("Header", &response.header.as_ref().map_or_else(|| "{}".to_owned(), header))
         .raw("Events", &nullable(response.events.iter().map(event)))
@@ -204,7 +207,7 @@ fn watch(response: &PbWatchResponse) -> String {
         .end()
 }
 
-fn event(event: &PbEvent) -> String {
+fn event(event: &Event) -> String {
     Object::new()
         .number("type", event.r#type)
         .optional("kv", event.kv.as_ref().map(key_value))
@@ -214,11 +217,11 @@ fn event(event: &PbEvent) -> String {
 
 /// Begins an object with the fields of the header at its top level, not in a field `header`. All
 /// responses about leases but one have this form.
-fn begin_with_header_fields(header: Option<&PbResponseHeader>) -> Object {
+fn begin_with_header_fields(header: Option<&ResponseHeader>) -> Object {
     header.map_or_else(Object::new, header_fields)
 }
 
-fn lease_time(response: &PbLeaseTimeToLiveResponse) -> String {
+fn lease_time(response: &LeaseTimeToLiveResponse) -> String {
     begin_with_header_fields(response.header.as_ref())
         .raw("id", &response.id.to_string())
         .raw("ttl", &response.ttl.to_string())
@@ -229,9 +232,9 @@ fn lease_time(response: &PbLeaseTimeToLiveResponse) -> String {
 
 /// A list of members, with the added member if there is one.
 fn members(
-    response_header: Option<&PbResponseHeader>,
-    added: Option<&PbMember>,
-    list: &[PbMember],
+    response_header: Option<&ResponseHeader>,
+    added: Option<&Member>,
+    list: &[Member],
     hex: bool,
 ) -> String {
     if !hex {
@@ -249,15 +252,15 @@ fn members(
         .end()
 }
 
-fn member(member: &PbMember) -> String {
+fn member(member: &Member) -> String {
     with_member_fields(Object::new().number("ID", member.id), member)
 }
 
-fn hex_member(member: &PbMember) -> String {
+fn hex_member(member: &Member) -> String {
     with_member_fields(Object::new().raw("ID", &string(&format!("{:x}", member.id))), member)
 }
 
-fn with_member_fields(object: Object, member: &PbMember) -> String {
+fn with_member_fields(object: Object, member: &Member) -> String {
     object
         .text("name", &member.name)
         .list("peerURLs", member.peer_ur_ls.iter().map(|url| string(url)))
@@ -279,7 +282,7 @@ fn with_endpoint(endpoint: &str, name: &str, value: String) -> String {
     Object::new().raw("Endpoint", &string(endpoint)).raw(name, &value).end()
 }
 
-fn status(status: &PbStatusResponse) -> String {
+fn status(status: &StatusResponse) -> String {
     let downgrade = status.downgrade_info.as_ref().map(|info| {
         Object::new()
             .flag("enabled", info.enabled)
@@ -303,7 +306,7 @@ fn status(status: &PbStatusResponse) -> String {
         .end()
 }
 
-fn hash(hash: &PbHashKvResponse) -> String {
+fn hash(hash: &HashKvResponse) -> String {
     Object::new()
         .optional("header", hash.header.as_ref().map(header))
         .number("hash", hash.hash)
@@ -312,11 +315,11 @@ fn hash(hash: &PbHashKvResponse) -> String {
         .end()
 }
 
-fn header(header: &PbResponseHeader) -> String {
+fn header(header: &ResponseHeader) -> String {
     header_fields(header).end()
 }
 
-fn header_fields(header: &PbResponseHeader) -> Object {
+fn header_fields(header: &ResponseHeader) -> Object {
     Object::new()
         .number("cluster_id", header.cluster_id)
         .number("member_id", header.member_id)
@@ -324,7 +327,7 @@ fn header_fields(header: &PbResponseHeader) -> Object {
         .number("raft_term", header.raft_term)
 }
 
-fn hex_header(header: &PbResponseHeader) -> String {
+fn hex_header(header: &ResponseHeader) -> String {
     Object::new()
         .raw("cluster_id", &string(&format!("{:x}", header.cluster_id)))
         .raw("member_id", &string(&format!("{:x}", header.member_id)))
@@ -333,7 +336,7 @@ fn hex_header(header: &PbResponseHeader) -> String {
         .end()
 }
 
-fn key_value(kv: &PbKeyValue) -> String {
+fn key_value(kv: &KeyValue) -> String {
     Object::new()
         .bytes("key", &kv.key)
         .number("create_revision", kv.create_revision)
@@ -375,7 +378,7 @@ mod tests {
 
     #[test]
     fn zero_values_are_omitted() {
-        let kv = PbKeyValue { key: b"a".to_vec(), mod_revision: 7, ..PbKeyValue::default() };
+        let kv = KeyValue { key: "a".into(), mod_revision: 7, ..KeyValue::default() };
         assert_eq!(key_value(&kv), r#"{"key":"YQ==","mod_revision":7}"#);
         assert_eq!(render(&Response::Status(Vec::new()), false), "null\n");
     }

@@ -9,15 +9,16 @@ pub use simple::{permitted_keys, unhealthy};
 
 use std::time::Duration;
 
-use etcd_client::proto::{
-    PbDeleteResponse, PbEvent, PbHashKvResponse, PbLeaseGrantResponse, PbLeaseKeepAliveResponse,
-    PbLeaseLeasesResponse, PbLeaseRevokeResponse, PbLeaseTimeToLiveResponse, PbMember,
-    PbMemberListResponse, PbPutResponse, PbRangeResponse, PbResponseHeader, PbStatusResponse,
-    PbTxnResponse, PbWatchResponse,
-};
-use etcd_client::{AlarmType, EventType};
 use prost::Message;
 use proto::authpb::Permission;
+use proto::etcdserverpb::{
+    AlarmResponse, AlarmType, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
+    LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse,
+    Member, MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse,
+    TxnResponse, WatchResponse,
+};
+use proto::mvccpb::Event;
+use proto::mvccpb::event::EventType;
 
 use crate::failure::{Exit, Failure};
 
@@ -84,11 +85,11 @@ pub struct MemberChange {
     /// What was changed.
     pub action: MemberAction,
     /// The header of the response.
-    pub header: Option<PbResponseHeader>,
+    pub header: Option<ResponseHeader>,
     /// The member, if it was added.
-    pub member: Option<PbMember>,
+    pub member: Option<Member>,
     /// All members after the change.
-    pub members: Vec<PbMember>,
+    pub members: Vec<Member>,
     /// The response in protobuf, for `--write-out=protobuf`.
     pub protobuf: Vec<u8>,
 }
@@ -111,40 +112,23 @@ pub enum MemberAction {
     Promoted,
 }
 
-/// Alarms that are raised or were cleared.
-#[derive(Clone, Debug)]
-pub struct Alarms {
-    /// The header of the response. `None` if there were several responses.
-    pub header: Option<PbResponseHeader>,
-    /// The member id and the type (an `AlarmType` as a number) of each alarm.
-    pub raised: Vec<(u64, i32)>,
-    /// The response in protobuf, for `--write-out=protobuf`.
-    pub protobuf: Vec<u8>,
-}
-
-impl Alarms {
-    /// The name of an alarm type, or its number if it has no name.
-    pub fn name(number: i32) -> String {
-        match AlarmType::try_from(number) {
-            Ok(AlarmType::Nospace) => "NOSPACE".to_owned(),
-            Ok(AlarmType::Corrupt) => "CORRUPT".to_owned(),
-            Ok(AlarmType::None) => "NONE".to_owned(),
-            Err(_) => number.to_string(),
-        }
-    }
+/// The name of an alarm type, or its number if the type is unknown.
+fn alarm_name(number: i32) -> String {
+    AlarmType::try_from(number)
+        .map_or_else(|_| number.to_string(), |kind| kind.as_str_name().into())
 }
 
 /// The remaining TTL of a lease, for `lease timetolive`.
 #[derive(Clone, Debug)]
 pub struct LeaseTime {
     /// The response.
-    pub response: PbLeaseTimeToLiveResponse,
+    pub response: LeaseTimeToLiveResponse,
     /// Whether the keys were asked for.
     pub with_keys: bool,
 }
 
 /// The name of a kind of change.
-pub fn event_type(event: &PbEvent) -> &'static str {
+pub fn event_type(event: &Event) -> &'static str {
     match EventType::try_from(event.r#type) {
         Ok(EventType::Put) => "PUT",
         Ok(EventType::Delete) => "DELETE",
@@ -167,7 +151,7 @@ pub struct LeaderMove {
 #[derive(Clone, Debug)]
 pub struct AuthAnswer {
     /// The header of the response.
-    pub header: Option<PbResponseHeader>,
+    pub header: Option<ResponseHeader>,
     /// The rest of it.
     pub content: AuthContent,
     /// The response in protobuf, for `--write-out=protobuf`.
@@ -222,31 +206,31 @@ impl Output {
 #[derive(Clone, Debug)]
 pub enum Response {
     /// Of `put`.
-    Put(PbPutResponse),
+    Put(PutResponse),
     /// Of `get`.
-    Get(PbRangeResponse),
+    Get(RangeResponse),
     /// Of `del`.
-    Del(PbDeleteResponse),
+    Del(DeleteRangeResponse),
     /// Of `txn`.
-    Txn(PbTxnResponse),
+    Txn(TxnResponse),
     /// Of `watch`: some changes, or a notification.
-    Watch(PbWatchResponse),
+    Watch(WatchResponse),
     /// Of `lease grant`.
-    LeaseGranted(PbLeaseGrantResponse),
+    LeaseGranted(LeaseGrantResponse),
     /// Of `lease revoke`, with the id.
-    LeaseRevoked(i64, PbLeaseRevokeResponse),
+    LeaseRevoked(i64, LeaseRevokeResponse),
     /// Of `lease keep-alive`.
-    LeaseRenewed(PbLeaseKeepAliveResponse),
+    LeaseRenewed(LeaseKeepAliveResponse),
     /// Of `lease timetolive`.
     LeaseTime(LeaseTime),
     /// Of `lease list`.
-    Leases(PbLeaseLeasesResponse),
+    Leases(LeaseLeasesResponse),
     /// Of `member list`.
-    Members(PbMemberListResponse),
+    Members(MemberListResponse),
     /// Of `member add` and the other changes.
     Changed(MemberChange),
     /// Of `alarm list` and `alarm disarm`.
-    Alarms(Alarms),
+    Alarms(AlarmResponse),
     /// Of `auth`, `user` and `role`.
     Auth(AuthAnswer),
     /// Of `move-leader`.
@@ -254,9 +238,9 @@ pub enum Response {
     /// Of `endpoint health`, one for each endpoint.
     Health(Vec<Health>),
     /// Of `endpoint status`, with the endpoint.
-    Status(Vec<(String, PbStatusResponse)>),
+    Status(Vec<(String, StatusResponse)>),
     /// Of `endpoint hashkv`, with the endpoint.
-    Hash(Vec<(String, PbHashKvResponse)>),
+    Hash(Vec<(String, HashKvResponse)>),
 }
 
 impl Response {
@@ -294,7 +278,7 @@ fn encode(answer: &Response) -> Option<Vec<u8>> {
         Response::Txn(response) => Some(response.encode_to_vec()),
         // etcdctl omits the same fields.
         Response::Watch(response) => Some(
-            PbWatchResponse { watch_id: 0, cancel_reason: String::new(), ..response.clone() }
+            WatchResponse { watch_id: 0, cancel_reason: String::new(), ..response.clone() }
                 .encode_to_vec(),
         ),
         Response::LeaseGranted(response) => Some(response.encode_to_vec()),
@@ -304,7 +288,7 @@ fn encode(answer: &Response) -> Option<Vec<u8>> {
         Response::Leases(response) => Some(response.encode_to_vec()),
         Response::Members(list) => Some(list.encode_to_vec()),
         Response::Changed(changed) => Some(changed.protobuf.clone()),
-        Response::Alarms(alarms) => Some(alarms.protobuf.clone()),
+        Response::Alarms(alarms) => Some(alarms.encode_to_vec()),
         Response::Auth(answer) => Some(answer.protobuf.clone()),
         Response::Moved(moved) => Some(moved.protobuf.clone()),
         Response::Health(_) | Response::Status(_) | Response::Hash(_) => None,

@@ -1,16 +1,18 @@
 //! The format `simple`: short text for people.
 
-use etcd_client::proto::{
-    PbDeleteResponse, PbKeyValue, PbPutResponse, PbRangeResponse, PbTxnOpResponse, PbTxnResponse,
-    PbWatchResponse,
-};
 use proto::authpb::{Permission, permission};
+use proto::etcdserverpb::{
+    AlarmMember, DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse, WatchResponse,
+    response_op,
+};
+use proto::mvccpb::KeyValue;
 
 use super::{
-    Alarms, AuthContent, Health, LeaderMove, LeaseTime, MemberAction, MemberChange, Output,
-    Response, event_type, table,
+    AuthContent, Health, LeaderMove, LeaseTime, MemberAction, MemberChange, Output, Response,
+    alarm_name, event_type, table,
 };
-use crate::go::{format_duration, prefix_end, quote};
+use crate::go::{format_duration, quote};
+use crate::request::prefix_end;
 
 /// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,
 /// with the text from [`unhealthy`].
@@ -43,8 +45,8 @@ pub fn render(answer: &Response, output: Output) -> Vec<u8> {
         Response::Members(list) => lists(&mut text, table::members(list)),
         Response::Changed(changed) => change(&mut text, changed),
         Response::Alarms(alarms) => {
-            for (member, number) in &alarms.raised {
-                let words = format!("memberID:{member:x} alarm:{}", Alarms::name(*number));
+            for AlarmMember { member_id, alarm } in &alarms.alarms {
+                let words = format!("memberID:{member_id:x} alarm:{}", alarm_name(*alarm));
                 line(&mut text, words.as_bytes());
             }
         }
@@ -106,43 +108,45 @@ fn auth(content: &AuthContent) -> Vec<String> {
 
 fn permission(Permission { key, range_end, .. }: &Permission) -> String {
     let keys = permitted_keys(key, range_end);
-    match !key.is_empty() && prefix_end(key).unwrap_or_else(|| vec![0]) == *range_end {
+    match !key.is_empty() && prefix_end(key) == *range_end {
         true => format!("\t{keys} (prefix {})", String::from_utf8_lossy(key)),
         false => format!("\t{keys}"),
     }
 }
 
-fn put(text: &mut Vec<u8>, response: &PbPutResponse, output: Output) {
+fn put(text: &mut Vec<u8>, response: &PutResponse, output: Output) {
     line(text, b"OK");
     if let Some(previous) = &response.prev_kv {
         key_value(text, previous, output);
     }
 }
 
-fn get(text: &mut Vec<u8>, response: &PbRangeResponse, output: Output) {
+fn get(text: &mut Vec<u8>, response: &RangeResponse, output: Output) {
     response.kvs.iter().for_each(|kv| key_value(text, kv, output));
 }
 
-fn del(text: &mut Vec<u8>, response: &PbDeleteResponse, output: Output) {
+fn del(text: &mut Vec<u8>, response: &DeleteRangeResponse, output: Output) {
     line(text, response.deleted.to_string().as_bytes());
     response.prev_kvs.iter().for_each(|kv| key_value(text, kv, output));
 }
 
-fn txn(text: &mut Vec<u8>, response: &PbTxnResponse, output: Output) {
+fn txn(text: &mut Vec<u8>, response: &TxnResponse, output: Output) {
     line(text, if response.succeeded { b"SUCCESS" } else { b"FAILURE" });
     for operation in &response.responses {
         line(text, b"");
         match &operation.response {
-            Some(PbTxnOpResponse::ResponsePut(response)) => put(text, response, output),
-            Some(PbTxnOpResponse::ResponseRange(response)) => get(text, response, output),
-            Some(PbTxnOpResponse::ResponseDeleteRange(response)) => del(text, response, output),
-            Some(PbTxnOpResponse::ResponseTxn(response)) => txn(text, response, output),
+            Some(response_op::Response::ResponsePut(response)) => put(text, response, output),
+            Some(response_op::Response::ResponseRange(response)) => get(text, response, output),
+            Some(response_op::Response::ResponseDeleteRange(response)) => {
+                del(text, response, output)
+            }
+            Some(response_op::Response::ResponseTxn(response)) => txn(text, response, output),
             None => line(text, b"unexpected response without content"),
         }
     }
 }
 
-fn changes(text: &mut Vec<u8>, response: &PbWatchResponse, output: Output) {
+fn changes(text: &mut Vec<u8>, response: &WatchResponse, output: Output) {
     for event in &response.events {
         line(text, event_type(event).as_bytes());
         event.prev_kv.iter().chain(&event.kv).for_each(|kv| key_value(text, kv, output));
@@ -212,7 +216,7 @@ fn lists(text: &mut Vec<u8>, rows: Vec<Vec<String>>) {
     rows.iter().for_each(|row| line(text, row.join(", ").as_bytes()));
 }
 
-fn key_value(text: &mut Vec<u8>, kv: &PbKeyValue, output: Output) {
+fn key_value(text: &mut Vec<u8>, kv: &KeyValue, output: Output) {
     if !output.value_only {
         bytes(text, &kv.key, output.hex);
     }

@@ -2,7 +2,7 @@
 //!
 //! Headings are centred, cells are right-aligned. The format `simple` uses the same rows.
 
-use etcd_client::proto::{PbHashKvResponse, PbMemberListResponse, PbStatusResponse};
+use proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
 
 use super::{Health, Response};
 use crate::go::{format_duration, format_size};
@@ -92,8 +92,8 @@ pub const STATUS: [&str; 16] = [
 pub const HASHES: [&str; 3] = ["ENDPOINT", "HASH", "HASH REVISION"];
 
 /// A row for each member.
-pub fn members(list: &PbMemberListResponse) -> Vec<Vec<String>> {
-    let row = |member: &etcd_client::proto::PbMember| {
+pub fn members(list: &MemberListResponse) -> Vec<Vec<String>> {
+    let row = |member: &Member| {
         vec![
             format!("{:x}", member.id),
             // A member gets its name when it starts for the first time.
@@ -121,8 +121,8 @@ pub fn health(list: &[Health]) -> Vec<Vec<String>> {
 }
 
 /// A row for each endpoint.
-pub fn status(list: &[(String, PbStatusResponse)]) -> Vec<Vec<String>> {
-    let row = |(endpoint, status): &(String, PbStatusResponse)| {
+pub fn status(list: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
+    let row = |(endpoint, status): &(String, StatusResponse)| {
         let member = status.header.as_ref().map_or(0, |header| header.member_id);
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         vec![
@@ -148,8 +148,8 @@ pub fn status(list: &[(String, PbStatusResponse)]) -> Vec<Vec<String>> {
 }
 
 /// A row for each endpoint.
-pub fn hashes(list: &[(String, PbHashKvResponse)]) -> Vec<Vec<String>> {
-    let row = |(endpoint, hash): &(String, PbHashKvResponse)| {
+pub fn hashes(list: &[(String, HashKvResponse)]) -> Vec<Vec<String>> {
+    let row = |(endpoint, hash): &(String, HashKvResponse)| {
         vec![endpoint.clone(), hash.hash.to_string(), hash.hash_revision.to_string()]
     };
     list.iter().map(row).collect()

@@ -69,7 +69,7 @@ struct Answer {
 /// Asks a server about the cluster.
 async fn ask(servers: &mut Servers, depth: u32) -> Result<Answer, Failure> {
     let asked = servers.request(RequestKind::Read, async |connection| {
-        let mut client = MonitorClient::new(connection.channel);
+        let mut client = MonitorClient::new(connection);
         let members = client.members(MembersRequest {}).await.map_err(rejected)?.into_inner();
         let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(rejected)?;
         Ok(Answer { members, prefixes: prefixes.into_inner() })
