@@ -7,36 +7,36 @@ use std::fmt::Display;
 
 use tonic::{Code, ConnectError, Status};
 
-/// The error of a server that did not process the request.
+/// Returned by a server that did not process the request.
 const NO_LEADER: &str = "etcdserver: no leader";
-/// The error of a put while a member is short of space.
+/// Returned for a put while a member is low on space.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// The error of a request that is too large.
+/// Returned for a request over the server's size limit.
 const TOO_LARGE: &str = "etcdserver: request is too large";
 
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// The reader of the output has closed it. The exit code is 0.
+    /// The reader closed stdout. The exit code is 0.
     OutputClosed,
-    /// An error of the server or the network, or a malformed flag.
+    /// A server or network error, or a malformed flag.
     Error,
-    /// The connection cannot be made with these settings.
+    /// No connection is possible with these settings.
     BadConnection,
-    /// The script of a transaction or the input of a watch is malformed.
+    /// A transaction script or interactive watch input is malformed.
     InvalidInput,
     /// A flag has an unsupported value.
     BadFeature,
-    /// The server ended a watch.
+    /// The server canceled a watch.
     Interrupted,
-    /// Arguments are missing, too many, or contradict each other.
+    /// Arguments are missing, extra or conflicting.
     BadArguments,
-    /// The command that ran while a lock was held failed with this code.
+    /// The command run under a lock exited with this code.
     Command(u8),
 }
 
 impl Exit {
-    /// The code for the operating system.
+    /// The process exit code.
     pub fn code(self) -> u8 {
         match self {
             Exit::OutputClosed => 0,
@@ -56,7 +56,7 @@ impl Exit {
 pub enum Retry {
     /// None: the response would be the same.
     Never,
-    /// Only reads, and others that may be executed twice: the request may have been executed.
+    /// Only reads and other idempotent requests: the request may have been executed.
     Reads,
     /// All: the request was certainly not executed.
     All,
@@ -71,7 +71,7 @@ pub struct Failure {
     pub retry: Retry,
     /// The message to print after `Error: `. `None` if the command has already printed its errors.
     pub message: Option<String>,
-    /// What the user can do, printed on its own line.
+    /// What the user can do about it, printed on a separate line.
     pub hint: Option<String>,
 }
 
@@ -86,12 +86,12 @@ impl Failure {
         Failure { exit: Exit::Error, retry: Retry::Never, message: None, hint: None }
     }
 
-    /// The same failure, with a hint.
+    /// Attaches a hint.
     pub fn with_hint(self, hint: impl Display) -> Failure {
         Failure { hint: Some(hint.to_string()), ..self }
     }
 
-    /// The same failure, with a message about what has failed.
+    /// Wraps the message with the operation that failed.
     pub fn within(self, what: &str) -> Failure {
         Failure { message: Some(format!("{what} ({})", self.message())), ..self }
     }
@@ -102,14 +102,16 @@ impl Failure {
         Failure { retry: Retry::Reads, ..failure }
     }
 
-    /// The request is longer than this client's limit. Both sizes are in bytes.
-    pub fn too_long(size: impl Display, limit: usize) -> Failure {
+    /// The request exceeds this client's size limit. Both sizes are in bytes.
+    pub fn too_large(size: impl Display, limit: usize) -> Failure {
         let message = format!("trying to send message larger than max ({size} vs. {limit})");
         Failure::new(Exit::Error, format!("rpc error: code = ResourceExhausted desc = {message}"))
-            .with_hint("--max-request-bytes raises the limit of this client; a server takes 1.5 MiB unless it is told otherwise")
+            .with_hint(
+                "--max-request-bytes raises this client's limit; servers accept 1.5 MiB by default",
+            )
     }
 
-    /// The message, or an empty text.
+    /// The message, or an empty string.
     pub fn message(&self) -> &str {
         self.message.as_deref().unwrap_or_default()
     }
@@ -117,8 +119,8 @@ impl Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Failure {
-        if let Some(fault) = ConnectionError::of(&status) {
-            return Failure::from(fault);
+        if let Some(error) = ConnectionError::of(&status) {
+            return Failure::from(error);
         }
         // As in etcdctl, another server may be available.
         let retry = match status.code() {
@@ -128,7 +130,7 @@ impl From<Status> for Failure {
         let mut failure = Failure::from_response(&status);
         if status.message() == "etcdserver: user name is empty" {
             failure = failure.with_hint(
-                "if authentication is enabled, give --user; a certificate is a user only if the \
+                "if authentication is enabled, pass --user; a certificate identifies a user only if the \
                  server has --client-cert-auth",
             );
         }
@@ -137,19 +139,19 @@ impl From<Status> for Failure {
 }
 
 impl Failure {
-    /// The failure for a server's response. etcd's own errors are printed without the status code.
+    /// Converts a status sent by a server. etcd's own errors are printed without the status code.
     fn from_response(status: &Status) -> Failure {
         if status.message().starts_with("etcdserver: ") {
             let failure = Failure::new(Exit::Error, status.message());
             return match status.message() {
                 NO_LEADER => failure.with_hint(
-                    "nothing was done: are enough members up? `kvctl endpoint status` on all of them shows it",
+                    "the request was not executed: check that a quorum is up with `kvctl endpoint status` on all members",
                 ),
                 NO_SPACE => failure.with_hint(
-                    "`kvctl alarm list` shows whose disk is nearly full, or whose state has reached its quota; that member's log says which: delete keys and compact",
+                    "`kvctl alarm list` shows the member that is low on disk space or over its quota, and its log shows which; delete keys and compact",
                 ),
                 TOO_LARGE => failure.with_hint(
-                    "write less at a time. If it was a deletion: compact, or delete in parts and compact after each",
+                    "send smaller writes; for a deletion, compact first, or delete in batches and compact after each",
                 ),
                 _ => failure,
             };
@@ -157,7 +159,7 @@ impl Failure {
         match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => Failure::deadline(),
             Code::Unimplemented => Failure::with_code(status).with_hint(
-                "the server does not know this request: is it the port for clients, and its version as new as this one's?",
+                "the server does not support this request: check that this is its client port, and that it is not older than kvctl",
             ),
             _ => Failure::with_code(status),
         }
@@ -170,13 +172,13 @@ impl Failure {
 }
 
 impl From<ConnectionError> for Failure {
-    fn from(fault: ConnectionError) -> Failure {
-        let (retry, what) = match fault {
-            ConnectionError::NotDone(why) => {
+    fn from(error: ConnectionError) -> Failure {
+        let (retry, what) = match error {
+            ConnectionError::NotExecuted(why) => {
                 (Retry::All, format!("the connection broke before the request was sent: {why}"))
             }
             ConnectionError::Unknown(why) => {
-                (Retry::Reads, format!("the connection broke before the answer came: {why}"))
+                (Retry::Reads, format!("the connection broke before the response arrived: {why}"))
             }
         };
         let failure =
@@ -189,46 +191,47 @@ impl From<ConnectionError> for Failure {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConnectionError {
     /// The request was not sent, or the server did not process it.
-    NotDone(String),
+    NotExecuted(String),
     /// The connection broke before the response, so the request may have been executed.
     Unknown(String),
 }
 
 impl ConnectionError {
-    /// The error of the connection. `None` if a server has responded.
+    /// Classifies a transport error. Returns `None` if the status came from a server.
     ///
-    /// A status from a server has no source. A status that the transport created has one, which
+    /// A status from a server has no source. One created by the transport does, and its source
     /// shows whether the request was sent.
     pub fn of(status: &Status) -> Option<ConnectionError> {
         let first = status.source()?;
         let mut source = Some(first);
         while let Some(error) = source {
-            if is_not_done(error) {
-                return Some(ConnectionError::NotDone(innermost(first)));
+            if is_not_executed(error) {
+                return Some(ConnectionError::NotExecuted(root_cause(first)));
             }
             source = error.source();
         }
-        Some(ConnectionError::Unknown(innermost(first)))
+        Some(ConnectionError::Unknown(root_cause(first)))
     }
 }
 
 /// Whether this error means that the request certainly had no effect.
-fn is_not_done(error: &(dyn Error + 'static)) -> bool {
+fn is_not_executed(error: &(dyn Error + 'static)) -> bool {
     if error.is::<ConnectError>() {
         return true;
     }
     if let Some(error) = error.downcast_ref::<hyper::Error>() {
-        // The request was still in the queue when the connection broke.
+        // The request was still queued when the connection broke.
         return error.is_canceled();
     }
-    // A stream that the server rejected was not processed (RFC 9113, section 8.7).
+    // The server did not process a stream that it reset with REFUSED_STREAM (RFC 9113, section
+    // 8.7).
     error.downcast_ref::<h2::Error>().is_some_and(|error| {
         error.is_remote() && error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM)
     })
 }
 
-/// The innermost source of an error, which is the most specific one.
-pub fn innermost(error: &(dyn Error + 'static)) -> String {
+/// The root cause of an error, which is its most specific description.
+pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;
@@ -243,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcds_errors_are_not_changed() {
+    fn etcd_errors_are_printed_verbatim() {
         let failure =
             Failure::from(Status::new(Code::NotFound, "etcdserver: requested lease not found"));
         assert_eq!(failure.message(), "etcdserver: requested lease not found");
@@ -254,7 +257,7 @@ mod tests {
     fn a_missing_leader_has_a_hint() {
         let failure = Failure::from(Status::unavailable(NO_LEADER));
         assert_eq!((failure.message(), failure.retry), (NO_LEADER, Retry::Reads));
-        assert!(failure.hint.is_some_and(|hint| hint.starts_with("nothing was done")));
+        assert!(failure.hint.is_some_and(|hint| hint.starts_with("the request was not executed")));
         let failure = Failure::from(Status::unavailable("etcdserver: request timed out"));
         assert_eq!((failure.hint, failure.retry), (None, Retry::Reads));
     }
@@ -266,16 +269,16 @@ mod tests {
     }
 
     #[test]
-    fn a_response_is_no_connection_error() {
+    fn a_response_is_not_a_connection_error() {
         assert_eq!(ConnectionError::of(&Status::unavailable("etcdserver: no leader")), None);
     }
 
     #[test]
     fn requests_that_were_not_sent_are_recognized() {
-        let rejected = || io::Error::from(io::ErrorKind::ConnectionRefused);
-        let status = Status::from_error(Box::new(ConnectError(Box::new(rejected()))));
+        let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
+        let status = Status::from_error(Box::new(ConnectError(Box::new(refused()))));
         assert!(
-            matches!(ConnectionError::of(&status), Some(ConnectionError::NotDone(_))),
+            matches!(ConnectionError::of(&status), Some(ConnectionError::NotExecuted(_))),
             "{status:?}"
         );
         let status = Status::from_error(Box::new(io::Error::from(io::ErrorKind::BrokenPipe)));

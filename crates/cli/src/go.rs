@@ -9,7 +9,7 @@ use std::time::Duration;
 /// A signed 64-bit number in the given base (2 to 36).
 ///
 /// # Errors
-/// The text is no number of this base, or does not fit.
+/// The text is not a number in this base, or is out of range.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, String> {
     // Rust accepts `+5` and `-5` as Go does, and neither accepts underscores here.
     i64::from_str_radix(text, base).map_err(|error| {
@@ -25,7 +25,7 @@ pub fn parse_int(text: &str, base: u32) -> Result<i64, String> {
 /// An unsigned 64-bit number in the given base (2 to 36).
 ///
 /// # Errors
-/// The text is no number of this base, or does not fit.
+/// The text is not a number in this base, or is out of range.
 pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
     // Go accepts no sign here, but Rust accepts a `+`.
     if text.starts_with('+') {
@@ -40,10 +40,10 @@ pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
     })
 }
 
-/// A flag's number: decimal, or with one of the prefixes `0x`, `0o`, `0b` and `0`.
+/// Parses a numeric flag: decimal, or with one of the prefixes `0x`, `0o`, `0b` and `0`.
 ///
 /// # Errors
-/// The text is no number, or does not fit.
+/// The text is not a number, or is out of range.
 pub fn parse_flag_int(text: &str) -> Result<i64, String> {
     let (sign, digits) = match text.strip_prefix(['-', '+']) {
         Some(rest) => (&text[..1], rest),
@@ -68,10 +68,10 @@ pub fn parse_flag_int(text: &str) -> Result<i64, String> {
     })
 }
 
-/// A flag's number that cannot be negative, written as for [`parse_flag_int`].
+/// Like [`parse_flag_int`], for an unsigned flag.
 ///
 /// # Errors
-/// The text is no such number, or does not fit.
+/// The text is not an unsigned number, or is out of range.
 pub fn parse_flag_uint(text: &str) -> Result<u64, String> {
     if text.starts_with(['-', '+']) {
         return Err(failed("ParseUint", text, "invalid syntax"));
@@ -80,10 +80,10 @@ pub fn parse_flag_uint(text: &str) -> Result<u64, String> {
     Ok(number.unsigned_abs())
 }
 
-/// A boolean in any of the spellings that Go knows.
+/// Parses a boolean in any spelling that Go accepts.
 ///
 /// # Errors
-/// The text is none of them.
+/// The text is not a boolean.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -111,7 +111,7 @@ const DURATION_UNITS: [(&str, f64); 8] = [
 /// Parses a duration such as `1.5s` or `2m0.5s`.
 ///
 /// # Errors
-/// The text is no duration, or it is negative, which no flag of this client needs.
+/// The text is not a duration, or is negative, which no flag of kvctl needs.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("time: invalid duration {}", quote(text.as_bytes()));
     let mut rest = text.strip_prefix('+').unwrap_or(text);
@@ -146,7 +146,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_nanos(nanoseconds as u64))
 }
 
-/// Formats a duration with the largest unit that has a whole part.
+/// Formats a duration in the largest unit with a nonzero integer part.
 pub fn format_duration(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     match nanoseconds {
@@ -173,7 +173,7 @@ fn decimal(value: u128, unit: u128) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// The beginning of a text, up to the first character that does not belong to it.
+/// The longest prefix of `text` whose characters satisfy `belongs`.
 fn leading(text: &str, belongs: impl Fn(char) -> bool) -> &str {
     &text[..text.find(|character| !belongs(character)).unwrap_or(text.len())]
 }
@@ -265,8 +265,8 @@ fn is_printable(character: char) -> bool {
     if character.is_whitespace() || character.is_control() {
         return false;
     }
-    // Rust escapes the same characters in `escape_debug`, except marks at the beginning, so a
-    // letter is put before the character.
+    // `escape_debug` escapes the same characters, plus a leading combining mark, so a letter is
+    // prepended.
     let quoted: String = format!("a{character}").escape_debug().collect();
     !quoted.contains("\\u{")
 }
@@ -276,7 +276,7 @@ fn push_hex(quoted: &mut String, byte: u8) {
 }
 
 fn push_formatted(quoted: &mut String, arguments: std::fmt::Arguments<'_>) {
-    quoted.write_fmt(arguments).expect("a string takes all that is written to it");
+    quoted.write_fmt(arguments).expect("writing to a String cannot fail");
 }
 
 /// Parses an escape after its backslash.
@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_flags_take_prefixes() {
+    fn numeric_flags_accept_base_prefixes() {
         for (text, value) in [
             ("0", 0),
             ("12", 12),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_numbers_have_the_text_of_go() {
+    fn number_errors_match_go() {
         assert_eq!(
             parse_flag_int("x").unwrap_err(),
             r#"strconv.ParseInt: parsing "x": invalid syntax"#
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_without_a_sign_are_read() {
+    fn unsigned_flags_reject_a_sign() {
         assert_eq!(parse_flag_uint("0x10"), Ok(16));
         for text in ["-1", "+1", "x"] {
             assert_eq!(
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read() {
+    fn durations_are_parsed() {
         for (text, milliseconds) in [
             ("5s", 5_000),
             ("1.5s", 1_500),
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_durations_have_the_text_of_go() {
+    fn duration_errors_match_go() {
         assert_eq!(parse_duration("5x").unwrap_err(), r#"time: unknown unit "x" in duration "5x""#);
         assert_eq!(parse_duration("5").unwrap_err(), r#"time: missing unit in duration "5""#);
         assert_eq!(parse_duration("x").unwrap_err(), r#"time: invalid duration "x""#);
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_written() {
+    fn durations_are_formatted() {
         for (nanoseconds, text) in [
             (0, "0s"),
             (12, "12ns"),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_written_with_their_unit() {
+    fn sizes_are_formatted_with_their_unit() {
         for (bytes, text) in [
             (0, "0 B"),
             (9, "9 B"),

@@ -1,8 +1,8 @@
 //! `kvctl`, the command line client.
 //!
-//! It reads and writes keys of a Balsa or etcd cluster and shows the cluster's state. Commands,
-//! flags, environment variables, formats, errors and exit codes are those of etcdctl, so that
-//! scripts keep working. The one addition is advice, on standard error, in lines that begin with
+//! kvctl reads and writes the keys of a Balsa or etcd cluster and shows the cluster's state. Its
+//! commands, flags, environment variables, output formats, errors and exit codes match etcdctl's,
+//! so existing scripts keep working. It adds only hints, which go to stderr with the prefix
 //! `kvctl:`.
 //!
 //! [`args`] defines the command line, [`settings`] the effective settings. [`commands`] sends the
@@ -63,7 +63,7 @@ fn expand_abbreviation(mut raw: Vec<OsString>) -> Vec<OsString> {
     if let Ok(Args { command: Some(Command::Other(words)), .. }) = Args::try_parse_from(&raw)
         && let Some(name) = words.first().and_then(|word| usage::complete_command(word))
     {
-        // The words of an unknown command are the rest of the line, unchanged.
+        // An unknown command captures the rest of the command line verbatim.
         let at = raw.len() - words.len();
         raw[at] = name.into();
     }

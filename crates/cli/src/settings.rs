@@ -1,10 +1,10 @@
 //! The effective settings: from the command line, then the environment, then the configuration
 //! file, then the defaults.
 //!
-//! The flag `--dial-timeout` has the variables `KVCTL_DIAL_TIMEOUT` and `ETCDCTL_DIAL_TIMEOUT`, of
-//! which the first one has priority. As in etcdctl, a malformed variable is ignored, and an unknown
-//! one is reported. Unlike in etcdctl, a flag may be given together with its variable, and has
-//! priority. etcdctl has no configuration file. If the file has an error, the command fails.
+//! The flag `--dial-timeout` can be set by `KVCTL_DIAL_TIMEOUT` or `ETCDCTL_DIAL_TIMEOUT`, in that
+//! order of precedence. As in etcdctl, a malformed variable is ignored, and an unknown one is
+//! reported. Unlike in etcdctl, a flag may be given together with its variable, and overrides it.
+//! etcdctl has no configuration file. An error in the file fails the command.
 //!
 //! The file is YAML with the names of the global flags as keys:
 //!
@@ -39,19 +39,19 @@ const DEFAULT_RESPONSE_BYTES: usize = i32::MAX as usize;
 pub struct Settings {
     /// The addresses of the servers, with or without a scheme.
     pub endpoints: Vec<String>,
-    /// Time for the whole command.
+    /// The timeout of the whole command.
     pub command_timeout: Duration,
-    /// Time for one attempt to connect.
+    /// The timeout of one connection attempt.
     pub dial_timeout: Duration,
-    /// Time between pings.
+    /// The interval between pings.
     pub keepalive_time: Duration,
-    /// Time for the reply to a ping.
+    /// The timeout of a ping.
     pub keepalive_timeout: Duration,
-    /// Longest request in bytes.
+    /// The maximum request size in bytes.
     pub max_request_bytes: usize,
-    /// Longest response in bytes.
+    /// The maximum response size in bytes.
     pub max_recv_bytes: usize,
-    /// The certificates. `None` if no flag asks for TLS; then only `https` and `unixs` use it.
+    /// The TLS configuration. `None` if no TLS flag is set; then only `https` and `unixs` use TLS.
     pub tls: Option<Tls>,
     /// Name and password.
     pub user: Option<(String, String)>,
@@ -73,8 +73,8 @@ impl Settings {
         Settings::resolve_in(globals, None, environment())
     }
 
-    /// As [`Settings::resolve`], for a command that has the flag `--cluster`. `cluster` is its
-    /// value, `None` if it is not given.
+    /// Like [`Settings::resolve`], for a command with the flag `--cluster`. `cluster` is its value,
+    /// or `None` if it is not given.
     ///
     /// # Errors
     /// As for [`Settings::resolve`].
@@ -147,7 +147,7 @@ impl Settings {
         };
         from.warn_of_unknown_variables();
         let discovered = domain.map(|domain| discover(&domain, is_discovery_secure)).transpose()?;
-        // As in etcdctl, the given endpoints count only if no discovered one is left.
+        // As in etcdctl, the given endpoints are used only if discovery yields none.
         let endpoints = discovered.filter(|urls| !urls.is_empty()).or(endpoints);
 
         let settings = Settings {
@@ -193,18 +193,18 @@ impl Settings {
     }
 }
 
-/// The flags for TLS. The paths are empty if they are not set.
+/// The TLS flags. Paths that are not set are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TlsFlags {
-    /// The file of the trusted CAs.
+    /// The trusted CA bundle.
     pub cacert: String,
-    /// The file of the client's certificate.
+    /// The client certificate.
     pub cert: String,
-    /// The file of its key.
+    /// The client certificate's private key.
     pub key: String,
-    /// Whether every server is accepted.
+    /// Whether server certificates go unverified.
     pub skips_verification: bool,
-    /// The name that certificates must have, in place of the host of the endpoint.
+    /// The name that server certificates must match, instead of the endpoint's host.
     pub server_name: Option<String>,
     /// Whether TLS is used even without the other flags.
     pub is_required: bool,
@@ -237,7 +237,7 @@ impl TlsFlags {
     }
 }
 
-/// The endpoints that the SRV records of a domain name. If `is_secure`, only those with TLS.
+/// Looks up endpoints in a domain's SRV records. If `is_secure`, keeps only those with TLS.
 fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
     let look_up = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -248,7 +248,7 @@ fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
     };
     // The caller's thread may have a runtime already, and cannot run a second one.
     let found = std::thread::scope(|scope| scope.spawn(look_up).join());
-    let mut urls = found.expect("a lookup does not panic")?;
+    let mut urls = found.expect("SRV lookup thread panicked")?;
     for url in urls.extract_if(.., |url| is_secure && url.starts_with("http://")) {
         terminal::print_error(format_args!("ignoring discovered insecure endpoint {url:?}"));
     }
@@ -265,7 +265,7 @@ pub fn split_endpoints(lists: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// The limit that a setting gives. Without a positive number, the default applies.
+/// A size limit from a setting. The default applies unless the setting is positive.
 fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
     match setting {
         Some(limit) if limit > 0 => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -273,10 +273,10 @@ fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
     }
 }
 
-/// The name and the password of a user, from the flags for both. `None` if there is no name.
+/// The user name and password from `--user` and `--password`. `None` if there is no name.
 ///
 /// # Errors
-/// There is a name without a password, and asking for it has failed.
+/// There is no password, and prompting for one failed.
 pub fn credentials(user: String, password: String) -> Result<Option<(String, String)>, Failure> {
     if user.is_empty() {
         return Ok(None);
@@ -293,7 +293,7 @@ pub fn credentials(user: String, password: String) -> Result<Option<(String, Str
     }
 }
 
-/// Prefixes of the variables. The first one has priority.
+/// The prefixes of environment variables, in order of precedence.
 const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 
 /// The variables that replace the arguments of `watch`, without their prefixes.
@@ -306,7 +306,7 @@ pub fn watch_variable(name: &str) -> Option<OsString> {
     PREFIXES.into_iter().filter_map(value).find(|value| !value.is_empty())
 }
 
-/// The environment with the variables that were read, and the configuration file.
+/// The environment and the configuration file. Tracks which variables were read.
 pub struct Sources {
     variables: Vec<(String, String)>,
     /// The names of the variables that belong to a setting.
@@ -329,10 +329,10 @@ impl Sources {
         Ok(sources)
     }
 
-    /// The value of the flag, else of the variable, else from the file.
+    /// A setting's value: from the flag, else the environment, else the file.
     ///
     /// # Errors
-    /// The file's value cannot be read.
+    /// The value in the file is malformed.
     pub fn get_setting<T: Clone>(
         &mut self,
         name: &str,
@@ -366,16 +366,14 @@ impl Sources {
         self.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
     }
 
-    /// Reports the variables that are not known.
+    /// Warns about unknown variables.
     pub fn warn_of_unknown_variables(&self) {
         for (name, _) in &self.variables {
             let ours = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
             if ours.is_some_and(|rest| !WATCH_VARIABLES.contains(&rest))
                 && !self.used.contains(name)
             {
-                terminal::print_note(format_args!(
-                    "the environment variable {name} is not known and not used"
-                ));
+                terminal::print_note(format_args!("ignoring unknown environment variable {name}"));
             }
         }
     }
@@ -392,7 +390,7 @@ pub const CONFIG_VARIABLE: &str = "KVCTL_CONFIG";
 /// The default path of the file in the user's configuration directory.
 const CONFIG_PATH: &str = "kvctl/config.yaml";
 
-/// The keys that the file may have.
+/// The keys allowed in the file.
 const CONFIG_KEYS: [&str; 21] = [
     "auth-jwt-token",
     "cacert",
@@ -436,9 +434,9 @@ impl ConfigFile {
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<ConfigFile, Failure> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let asked =
+        let explicit =
             flag.map(Path::to_owned).or_else(|| variable(CONFIG_VARIABLE).map(PathBuf::from));
-        if let Some(path) = asked {
+        if let Some(path) = explicit {
             let text = std::fs::read_to_string(&path);
             return ConfigFile::parse(&path, &text.map_err(|error| unreadable(&path, &error))?);
         }
@@ -463,29 +461,33 @@ impl ConfigFile {
     /// The failure for a malformed value.
     pub fn malformed(&self, name: &str, reason: &str) -> Failure {
         let line = self.entries.iter().find(|(known, ..)| known == name).map(|entry| entry.2);
-        wrong(&self.path, line.unwrap_or_default(), &format!("{name}: {reason}"))
+        invalid_line(&self.path, line.unwrap_or_default(), &format!("{name}: {reason}"))
     }
 
     fn parse(path: &Path, text: &str) -> Result<ConfigFile, Failure> {
         // The parser's message has the line.
         let value: Value = serde_yaml_ng::from_str(text).map_err(|error| {
             Failure::new(Exit::BadArguments, format!("{}: {error}", path.display()))
-                .with_hint(CONFIG_ADVICE)
+                .with_hint(CONFIG_HINT)
         })?;
         let map = match value {
             Value::Null => Mapping::new(),
             Value::Mapping(map) => map,
-            _ => return Err(wrong(path, 1, "it must hold keys with values")),
+            _ => return Err(invalid_line(path, 1, "expected a mapping of keys to values")),
         };
         let mut entries = Vec::new();
         for (key, value) in &map {
-            let name = text_of(key).ok_or_else(|| wrong(path, 1, "a key is no text"))?;
+            let name = text_of(key).ok_or_else(|| invalid_line(path, 1, "keys must be strings"))?;
             let line = line_of(text, &name);
             if name == "config" {
-                return Err(wrong(path, line, "config: a file cannot name another one"));
+                return Err(invalid_line(
+                    path,
+                    line,
+                    "config: a configuration file cannot include another",
+                ));
             }
             if !CONFIG_KEYS.contains(&name.as_str()) {
-                return Err(wrong(path, line, &format!("unknown key {name:?}")));
+                return Err(invalid_line(path, line, &format!("unknown key {name:?}")));
             }
             let value = match value {
                 Value::Null => continue,
@@ -498,9 +500,9 @@ impl ConfigFile {
             let value = value.ok_or_else(|| {
                 let expected = match name.as_str() {
                     "endpoints" => "one address or a list of addresses",
-                    _ => "a single text, number or boolean",
+                    _ => "a single string, number or boolean",
                 };
-                wrong(path, line, &format!("{name}: the value must be {expected}"))
+                invalid_line(path, line, &format!("{name}: the value must be {expected}"))
             })?;
             entries.push((name, value, line));
         }
@@ -509,17 +511,17 @@ impl ConfigFile {
 }
 
 /// The hint for a malformed file.
-const CONFIG_ADVICE: &str = "the file holds lines like `endpoints: [10.0.0.1:2379, 10.0.0.2:2379]` or `command-timeout: 10s`; \
-     `kvctl --help` lists the flags that can stand there, without their dashes";
+const CONFIG_HINT: &str = "the file has lines like `endpoints: [10.0.0.1:2379, 10.0.0.2:2379]` or `command-timeout: 10s`; \
+     `kvctl --help` lists the global flags, whose names are the keys";
 
-fn wrong(path: &Path, line: usize, what: &str) -> Failure {
+fn invalid_line(path: &Path, line: usize, what: &str) -> Failure {
     Failure::new(Exit::BadArguments, format!("{}, line {line}: {what}", path.display()))
-        .with_hint(CONFIG_ADVICE)
+        .with_hint(CONFIG_HINT)
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Exit::BadArguments, format!("cannot read {}: {error}", path.display()))
-        .with_hint(format_args!("--config or {CONFIG_VARIABLE} names the file"))
+        .with_hint(format_args!("--config or {CONFIG_VARIABLE} sets the file's path"))
 }
 
 /// Whether the file or its directory does not exist.
@@ -527,7 +529,7 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-/// A value as on the command line.
+/// Formats a scalar as it would be written on the command line.
 fn text_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -537,7 +539,7 @@ fn text_of(value: &Value) -> Option<String> {
     }
 }
 
-/// The line number of a key, from 1.
+/// The 1-based line number of a key.
 fn line_of(text: &str, key: &str) -> usize {
     let is_of_key = |line: &str| {
         let line = line.trim_start_matches([' ', '{', '"', '\'']);
@@ -570,7 +572,7 @@ mod tests {
             &Globals::default(),
             &[("ETCDCTL_ENDPOINTS", "a:1"), ("KVCTL_ENDPOINTS", "b:2, c:3"), ("ETCDCTL_HEX", "1")],
         )
-        .expect("all can be read");
+        .expect("resolve settings");
         assert_eq!(settings.endpoints, ["b:2", "c:3"]);
         assert!(settings.output.hex);
     }
@@ -579,7 +581,7 @@ mod tests {
     fn a_flag_wins_over_its_variable() {
         let globals = Globals { endpoints: Some(vec!["a:1".to_owned()]), ..Globals::default() };
         for variable in ["ETCDCTL_ENDPOINTS", "KVCTL_ENDPOINTS"] {
-            let settings = resolve(&globals, &[(variable, "b:2")]).expect("the flag counts");
+            let settings = resolve(&globals, &[(variable, "b:2")]).expect("resolve settings");
             assert_eq!(settings.endpoints, ["a:1"], "{variable}");
         }
     }
@@ -587,41 +589,41 @@ mod tests {
     #[test]
     fn a_malformed_variable_is_ignored() {
         let settings = resolve(&Globals::default(), &[("ETCDCTL_DIAL_TIMEOUT", "soon")])
-            .expect("it is ignored");
+            .expect("resolve settings");
         assert_eq!(settings.dial_timeout, Duration::from_secs(2));
     }
 
     #[test]
     fn the_environment_wins_over_the_file() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("config.yaml");
         std::fs::write(&path, "endpoints: [f:1, f:2]\nhex: true\ndial-timeout: 7s\n")
-            .expect("a file");
-        let path = path.to_str().expect("a path in UTF-8");
+            .expect("write config file");
+        let path = path.to_str().expect("path is UTF-8");
         let globals = Globals { hex: Some(false), ..Globals::default() };
         let variables = [("KVCTL_CONFIG", path), ("ETCDCTL_DIAL_TIMEOUT", "3s")];
-        let settings = resolve(&globals, &variables).expect("all can be read");
+        let settings = resolve(&globals, &variables).expect("resolve settings");
         assert_eq!(settings.endpoints, ["f:1", "f:2"]);
-        assert!(!settings.output.hex, "the flag goes before the file");
+        assert!(!settings.output.hex, "the flag overrides the file");
         assert_eq!(settings.dial_timeout, Duration::from_secs(3));
 
         // The flag names another file than the environment.
         let globals = Globals { config: Some("/nowhere.yaml".into()), ..Globals::default() };
-        let failure = resolve(&globals, &variables).expect_err("it is not there");
+        let failure = resolve(&globals, &variables).expect_err("missing file");
         assert!(failure.message().contains("/nowhere.yaml"), "{failure:?}");
     }
 
     #[test]
     fn errors_in_the_file_are_reported() {
-        let directory = tempfile::tempdir().expect("a directory");
-        std::fs::create_dir(directory.path().join("kvctl")).expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
+        std::fs::create_dir(directory.path().join("kvctl")).expect("create config dir");
         let path = directory.path().join("kvctl/config.yaml");
         for (text, message) in [
             ("hex: true\ndial-timeout: soon\n", "config.yaml, line 2: dial-timeout: "),
             ("hex: true\n\nendpont: a:1\n", "config.yaml, line 3: unknown key \"endpont\""),
         ] {
-            std::fs::write(&path, text).expect("a file");
-            let home = directory.path().to_str().expect("a path in UTF-8");
+            std::fs::write(&path, text).expect("write config file");
+            let home = directory.path().to_str().expect("path is UTF-8");
             let failure = resolve(&Globals::default(), &[("XDG_CONFIG_HOME", home)]);
             let failure = failure.expect_err(message);
             assert!(failure.message().contains(message), "{failure:?}");
@@ -629,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_of_etcdctl_has_its_variable() {
+    fn each_flag_expected_has_its_variable() {
         let variables = [
             ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "false"),
             ("ETCDCTL_INSECURE_DISCOVERY", "true"),
@@ -642,7 +644,7 @@ mod tests {
             ("ETCDCTL_USER", "root"),
             ("ETCDCTL_PASSWORD", "secret"),
         ];
-        let settings = resolve(&Globals::default(), &variables).expect("all can be read");
+        let settings = resolve(&Globals::default(), &variables).expect("resolve settings");
         assert_eq!(settings.keepalive_time, Duration::from_secs(4));
         assert_eq!(settings.keepalive_timeout, Duration::from_secs(5));
         assert_eq!((settings.max_request_bytes, settings.max_recv_bytes), (100, 200));
@@ -662,9 +664,9 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_the_file_are_names_of_flags() {
+    fn config_keys_are_flag_names() {
         let file = parse("endpoints: [a:1, b:2]\nhex: true\nmax-recv-bytes: 7\nuser:\n");
-        let file = file.expect("all are known");
+        let file = file.expect("parse config file");
         assert_eq!(file.get("endpoints"), Some("a:1,b:2"));
         assert_eq!(file.get("hex"), Some("true"));
         assert_eq!(file.get("max-recv-bytes"), Some("7"));
@@ -674,25 +676,28 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_their_line() {
+    fn errors_include_the_line_number() {
         for (text, message) in [
             ("hex: true\nendpoint: a:1\n", "c.yaml, line 2: unknown key \"endpoint\""),
             (
                 "hex: [1]\n",
-                "c.yaml, line 1: hex: the value must be a single text, number or boolean",
+                "c.yaml, line 1: hex: the value must be a single string, number or boolean",
             ),
             (
                 "endpoints: {a: 1}\n",
                 "c.yaml, line 1: endpoints: the value must be one address or a list of addresses",
             ),
-            ("config: d.yaml", "c.yaml, line 1: config: a file cannot name another one"),
-            ("- hex\n", "c.yaml, line 1: it must hold keys with values"),
+            (
+                "config: d.yaml",
+                "c.yaml, line 1: config: a configuration file cannot include another",
+            ),
+            ("- hex\n", "c.yaml, line 1: expected a mapping of keys to values"),
         ] {
             let failure = parse(text).expect_err(message);
             assert_eq!(failure.message(), message);
             assert_eq!(failure.exit, Exit::BadArguments);
         }
-        let failure = parse("hex: true\nuser: {\n").expect_err("it is no YAML");
+        let failure = parse("hex: true\nuser: {\n").expect_err("invalid YAML");
         assert!(failure.message().contains("line "), "{}", failure.message());
     }
 
@@ -701,7 +706,7 @@ mod tests {
         let none = |_: &str| None;
         assert_eq!(ConfigFile::find(None, none), Ok(ConfigFile::default()));
         let failure = ConfigFile::find(Some(Path::new("/nowhere/c.yaml")), none);
-        let failure = failure.expect_err("it is not there");
+        let failure = failure.expect_err("missing file");
         assert!(failure.message().starts_with("cannot read /nowhere/c.yaml: "));
         let home = |name: &str| (name == "HOME").then(|| "/nowhere".to_owned());
         assert_eq!(ConfigFile::find(None, home), Ok(ConfigFile::default()));

@@ -1,4 +1,4 @@
-//! Writes to standard output and standard error, and asks for passwords.
+//! Terminal I/O: stdout, stderr, password prompts and a progress bar.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
@@ -9,8 +9,7 @@ use crate::failure::{Exit, Failure};
 /// Writes to standard output.
 ///
 /// # Errors
-/// The output cannot be written. If its reader has closed it, the failure ends the command without
-/// a message and with success.
+/// The write failed. A broken pipe ends the command silently and successfully.
 pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -24,21 +23,21 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Writes a line to standard error. An error is ignored, since it could not be reported.
+/// Writes a line to stderr. Errors are ignored, since there is nowhere to report them.
 pub fn print_error(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// Writes advice or a warning to standard error, with the program's name before it.
+/// Writes a hint or warning to stderr, prefixed with `kvctl:`.
 pub fn print_note(line: impl Display) {
     print_error(format_args!("kvctl: {line}"));
 }
 
-/// Asks for a password, which a terminal does not show. Without a terminal, it is the next line of
-/// standard input. As in etcdctl, the prompt goes to standard output.
+/// Prompts for a password without echoing it. Without a terminal, reads the next line of stdin. As
+/// in etcdctl, the prompt goes to stdout.
 ///
 /// # Errors
-/// It cannot be read.
+/// The password cannot be read.
 pub fn ask_password(prompt: &str) -> Result<String, Failure> {
     print(prompt.as_bytes())?;
     if std::io::stdin().is_terminal() {
@@ -52,7 +51,7 @@ pub fn ask_password(prompt: &str) -> Result<String, Failure> {
 /// Reads a line with a password from standard input.
 ///
 /// # Errors
-/// There is none.
+/// Stdin is closed or unreadable.
 pub fn read_password_line() -> Result<String, Failure> {
     let line = std::io::stdin().lines().next();
     line.ok_or_else(|| password_failure("EOF"))?.map_err(password_failure)
@@ -60,7 +59,7 @@ pub fn read_password_line() -> Result<String, Failure> {
 
 fn password_failure(why: impl Display) -> Failure {
     Failure::new(Exit::BadArguments, format!("failed to ask password: {why}"))
-        .with_hint("it can also be given as name:password")
+        .with_hint("the password can also be given as name:password")
 }
 
 /// The interval at which a progress bar is drawn.
@@ -69,34 +68,34 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(500);
 /// The width of a progress bar.
 const BAR_WIDTH: usize = 40;
 
-/// A progress bar on standard error. It is shown only on a terminal, and removed at the end.
+/// A progress bar on stderr. It is shown only on a terminal, and erased on drop.
 pub struct Progress {
     drawn: Option<Instant>,
 }
 
 impl Progress {
-    /// Begins a bar.
+    /// Creates a bar, without drawing it yet.
     pub fn new() -> Progress {
         Progress { drawn: None }
     }
 
-    /// Shows which part is done, from 0 to 1.
-    pub fn show(&mut self, part: f64) {
+    /// Draws the completed fraction, from 0 to 1.
+    pub fn show(&mut self, fraction: f64) {
         let is_recent = self.drawn.is_some_and(|drawn| drawn.elapsed() < DRAW_INTERVAL);
         if is_recent || !std::io::stderr().is_terminal() {
             return;
         }
         self.drawn = Some(Instant::now());
-        let done = "=".repeat((part * BAR_WIDTH as f64) as usize);
-        // An error could not be reported.
-        let _ = write!(std::io::stderr(), "\r[{done:BAR_WIDTH$}] {:3.0}%", part * 100.0);
+        let done = "=".repeat((fraction * BAR_WIDTH as f64) as usize);
+        // There is nowhere to report an error.
+        let _ = write!(std::io::stderr(), "\r[{done:BAR_WIDTH$}] {:3.0}%", fraction * 100.0);
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.drawn.is_some() {
-            // The brackets, the blank and the percentage take 7 columns.
+            // The brackets, the space and the percentage take 7 columns.
             let _ = write!(std::io::stderr(), "\r{:width$}\r", "", width = BAR_WIDTH + 7);
         }
     }

@@ -1,4 +1,4 @@
-//! Error messages for malformed command lines, with etcdctl's text, and abbreviated command names.
+//! etcdctl-compatible errors for malformed command lines, and abbreviated command names.
 
 use std::ffi::{OsStr, OsString};
 
@@ -9,8 +9,8 @@ use crate::go::quote;
 
 /// The error message for a malformed command line, without the prefix `Error: `.
 ///
-/// `raw` has the words of the command line. It shows which letter is unknown if several short flags
-/// are written together.
+/// `raw` is the original command line, needed to report an unknown letter within a group of short
+/// flags.
 pub fn describe(error: &clap::Error, raw: &[OsString]) -> String {
     let argument = text(error, ContextKind::InvalidArg);
     let value = text(error, ContextKind::InvalidValue);
@@ -64,7 +64,7 @@ fn missing_value(argument: &str, raw: &[OsString]) -> String {
     }
 }
 
-/// The first word of short flags that contains the letter, from that letter on.
+/// The first group of short flags that contains `letter`, starting at that letter.
 fn flags_from(letter: char, raw: &[OsString]) -> String {
     raw.iter()
         .map(|word| word.to_string_lossy())
@@ -96,7 +96,7 @@ fn text(error: &clap::Error, kind: ContextKind) -> String {
     }
 }
 
-/// All commands of etcdctl, and whether this client has them.
+/// All etcdctl commands, and whether kvctl implements them.
 const COMMANDS: [(&str, bool); 25] = [
     ("get", true),
     ("put", true),
@@ -125,11 +125,11 @@ const COMMANDS: [(&str, bool); 25] = [
     ("help", true),
 ];
 
-/// A command name is suggested if its distance from the given word is at most this.
+/// The maximum edit distance at which a command is suggested.
 const MAX_DISTANCE: usize = 2;
 
-/// The command of this client that a word abbreviates. The word must fit only one of all commands
-/// of etcdctl, so that an abbreviation never gets another meaning when a command is added.
+/// Resolves an abbreviated command name. It must be unambiguous among all etcdctl commands, so that
+/// it keeps its meaning when kvctl gains a command.
 pub fn complete_command(word: &OsStr) -> Option<&'static str> {
     let word = word.to_str().filter(|word| !word.is_empty())?;
     let mut candidates = COMMANDS.iter().filter(|(name, _)| name.starts_with(word));
@@ -182,7 +182,7 @@ mod tests {
 
     fn described(line: &[&str]) -> String {
         let raw: Vec<OsString> = line.iter().map(Into::into).collect();
-        let error = Args::try_parse_from(&raw).expect_err("the line is malformed");
+        let error = Args::try_parse_from(&raw).expect_err("malformed line is rejected");
         describe(&error, &raw[1..])
     }
 

@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use crate::go::parse_bool as boolean;
 
-/// What can be done with authentication.
+/// The subcommands of `auth`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum AuthCommand {
     /// Enables authentication. Add the user root first.
@@ -32,21 +32,21 @@ pub enum AuthCommand {
     Other(Vec<OsString>),
 }
 
-/// What can be done with users.
+/// The subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum UserCommand {
     /// Adds a user.
     Add {
-        /// The name, and perhaps the password.
+        /// The user name, and optionally the password.
         #[arg(value_name = "USER[:PASSWORD]")]
         words: Vec<OsString>,
-        /// Ask for the password twice. With false, read one word from standard input.
+        /// Prompt for the password twice. If false, read one word from standard input.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
         interactive: bool,
         /// The password.
         #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
         new_user_password: String,
-        /// The user has no password, and needs a client certificate with its name.
+        /// Create the user without a password, for client certificate authentication.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         no_password: bool,
     },
@@ -61,7 +61,7 @@ pub enum UserCommand {
         /// The name of the user.
         #[arg(value_name = "USER")]
         words: Vec<OsString>,
-        /// Show the permissions of the roles too.
+        /// Also show the permissions of the roles.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         detail: bool,
     },
@@ -76,17 +76,17 @@ pub enum UserCommand {
         /// The name of the user.
         #[arg(value_name = "USER")]
         words: Vec<OsString>,
-        /// Ask for the password twice. With false, read one word from standard input.
+        /// Prompt for the password twice. If false, read one word from standard input.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
         interactive: bool,
     },
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     GrantRole {
         /// The user and the role.
         #[arg(value_name = "USER ROLE")]
         words: Vec<OsString>,
     },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole {
         /// The user and the role.
         #[arg(value_name = "USER ROLE")]
@@ -97,7 +97,7 @@ pub enum UserCommand {
     Other(Vec<OsString>),
 }
 
-/// What can be done with roles.
+/// The subcommands of `role`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum RoleCommand {
     /// Adds a role.
@@ -124,27 +124,27 @@ pub enum RoleCommand {
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// Gives a role access to a key or a range of keys.
+    /// Grants a role access to a key or a range of keys.
     GrantPermission {
-        /// The role; read, write or readwrite; the key; the end of the range if it is one.
+        /// The role; read, write or readwrite; the key; and optionally the range end.
         #[arg(value_name = "ROLE TYPE KEY RANGE_END")]
         words: Vec<OsString>,
-        /// All keys that begin with the key.
+        /// Match all keys with this prefix.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         prefix: bool,
-        /// All keys from the key on, by byte order.
+        /// Match all keys greater than or equal to the key, in byte order.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         from_key: bool,
     },
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     RevokePermission {
         /// The role, and the keys as they were granted.
         #[arg(value_name = "ROLE KEY RANGE_END")]
         words: Vec<OsString>,
-        /// All keys that begin with the key.
+        /// Match all keys with this prefix.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         prefix: bool,
-        /// All keys from the key on, by byte order.
+        /// Match all keys greater than or equal to the key, in byte order.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         from_key: bool,
     },

@@ -1,8 +1,8 @@
-//! The command line: global flags, and the commands with their own.
+//! The command line: global flags, commands, and per-command flags.
 //!
-//! Flags behave as in etcdctl: a boolean takes a value only after `=`, a value may begin with a
-//! dash, the last of several equal flags counts, and flags may be before, between or after the
-//! arguments. Keys and values are bytes, independent of the locale.
+//! Flags behave as in etcdctl: a boolean takes a value only after `=`, a value may start with a
+//! dash, the last occurrence of a flag wins, and flags may be mixed with arguments. Keys and values
+//! are bytes, regardless of the locale.
 
 mod auth;
 
@@ -24,14 +24,14 @@ pub use auth::{AuthCommand, RoleCommand, UserCommand};
 #[command(
     name = "kvctl",
     args_override_self = true,
-    after_help = "Each global option can be set by the environment too: KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS for --endpoints; and by a line of the configuration file: endpoints: [10.0.0.1:2379, 10.0.0.2:2379]. A flag overrides the environment, and the environment overrides the file."
+    after_help = "Every global option can also be set in the environment (KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS for --endpoints) or in the configuration file (endpoints: [10.0.0.1:2379, 10.0.0.2:2379]). A flag overrides the environment, and the environment overrides the file."
 )]
 pub struct Args {
     /// Flags that every command takes.
     #[command(flatten)]
     pub globals: Globals,
 
-    /// What to do; help is printed if there is nothing.
+    /// The command. Without one, help is printed.
     #[command(subcommand)]
     pub command: Option<Command>,
 }
@@ -43,23 +43,23 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub config: Option<PathBuf>,
 
-    /// Servers to talk to, separated by commas (default: 127.0.0.1:2379).
+    /// Comma-separated server addresses (default: 127.0.0.1:2379).
     #[arg(long, global = true, value_name = "ADDRESSES", allow_hyphen_values = true, action = clap::ArgAction::Append)]
     pub endpoints: Option<Vec<String>>,
 
-    /// Time for the whole command (default: 5s).
+    /// Timeout for the whole command (default: 5s).
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub command_timeout: Option<Duration>,
 
-    /// Time for one attempt to connect (default: 2s).
+    /// Timeout for one connection attempt (default: 2s).
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub dial_timeout: Option<Duration>,
 
-    /// Time between pings on an open connection (default: 2s; less than 10s counts as 10s).
+    /// Interval between keepalive pings (default: 2s; values below 10s are raised to 10s).
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub keepalive_time: Option<Duration>,
 
-    /// Time after which an unanswered ping ends the connection (default: 6s).
+    /// Close the connection if a ping gets no reply within this time (default: 6s).
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
     pub keepalive_timeout: Option<Duration>,
 
@@ -67,7 +67,7 @@ pub struct Globals {
     #[arg(short = 'w', long, global = true, value_name = "FORMAT", allow_hyphen_values = true)]
     pub write_out: Option<String>,
 
-    /// Print keys and values (format simple) or ids (json, fields) in hexadecimal.
+    /// Print keys and values (simple format) or IDs (json, fields) in hexadecimal.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub hex: Option<bool>,
 
@@ -75,11 +75,11 @@ pub struct Globals {
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub debug: Option<bool>,
 
-    /// Longest request in bytes that is sent; 0 means 2 MiB.
+    /// Maximum request size in bytes; 0 means 2 MiB.
     #[arg(long, global = true, value_name = "BYTES", value_parser = number, allow_hyphen_values = true)]
     pub max_request_bytes: Option<i64>,
 
-    /// Longest answer in bytes that is taken; 0 means 2 GiB.
+    /// Maximum response size in bytes; 0 means 2 GiB.
     #[arg(long, global = true, value_name = "BYTES", value_parser = number, allow_hyphen_values = true)]
     pub max_recv_bytes: Option<i64>,
 
@@ -87,7 +87,7 @@ pub struct Globals {
     #[arg(long, global = true, allow_hyphen_values = true)]
     pub user: Option<String>,
 
-    /// Password of --user. Without it, the password is asked for.
+    /// Password for --user. Prompted for if omitted.
     #[arg(long, global = true, allow_hyphen_values = true)]
     pub password: Option<String>,
 
@@ -95,35 +95,35 @@ pub struct Globals {
     #[arg(long, global = true, value_name = "TOKEN", allow_hyphen_values = true)]
     pub auth_jwt_token: Option<String>,
 
-    /// The CAs that servers need a certificate from; by default those of the system.
+    /// CA bundle for verifying server certificates (default: the system's CAs).
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub cacert: Option<String>,
 
-    /// The client's certificate, for servers that require one.
+    /// Client certificate, for servers that require one.
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub cert: Option<String>,
 
-    /// The private key of --cert.
+    /// Private key for --cert.
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub key: Option<String>,
 
-    /// Accept every server, without checking its certificate.
+    /// Do not verify server certificates.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_skip_tls_verify: Option<bool>,
 
-    /// With false, endpoints without a scheme use TLS, as they do with --cacert or --cert.
+    /// If false, endpoints without a scheme use TLS, as they do with --cacert or --cert.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_transport: Option<bool>,
 
-    /// A domain whose SRV records name the endpoints, in place of --endpoints.
+    /// Discover endpoints from this domain's SRV records, instead of using --endpoints.
     #[arg(short = 'd', long, global = true, value_name = "DOMAIN", allow_hyphen_values = true)]
     pub discovery_srv: Option<String>,
 
-    /// A suffix of the service in these records.
+    /// Suffix of the service name in the SRV records.
     #[arg(long, global = true, value_name = "NAME", allow_hyphen_values = true)]
     pub discovery_srv_name: Option<String>,
 
-    /// With false, only records with TLS count, and certificates must have the domain.
+    /// If false, use only SRV records with TLS, and require certificates to match the domain.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_discovery: Option<bool>,
 }
@@ -131,7 +131,7 @@ pub struct Globals {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Puts a key; the value comes from standard input if it is not given.
+    /// Puts a key; the value is read from standard input if omitted.
     Put(PutArgs),
     /// Gets a key or a range of keys.
     Get(GetArgs),
@@ -143,57 +143,57 @@ pub enum Command {
     Watch(WatchArgs),
     /// Creates, renews, shows and revokes leases.
     Lease(LeaseArgs),
-    /// Acquires a lock, and holds it until a signal comes or a command ends.
+    /// Acquires a lock, and holds it until interrupted or until a command exits.
     Lock(LockArgs),
-    /// Takes part in an election, or shows who leads.
+    /// Campaigns in an election, or observes its leaders.
     Elect(ElectArgs),
     /// Compacts the history up to a revision.
     Compaction(CompactionArgs),
-    /// Shows the alarms of the cluster, and clears them.
+    /// Lists and clears the cluster's alarms.
     Alarm(AlarmArgs),
-    /// Frees the disk space of deleted and compacted data, at each endpoint.
+    /// Reclaims the disk space of deleted and compacted data on each endpoint.
     Defrag(DefragArgs),
     /// Saves a backup.
     Snapshot {
-        /// What to do.
+        /// The subcommand.
         #[command(subcommand)]
         command: Option<SnapshotCommand>,
     },
-    /// Asks each endpoint for its health, status or hash.
+    /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),
-    /// Shows the members of the cluster, and changes them.
+    /// Lists and changes the members of the cluster.
     Member(MemberArgs),
     /// Enables and disables authentication.
     Auth {
-        /// What to do.
+        /// The subcommand.
         #[command(subcommand)]
         command: Option<AuthCommand>,
     },
     /// Adds, shows, changes and deletes users.
     User {
-        /// What to do.
+        /// The subcommand.
         #[command(subcommand)]
         command: Option<UserCommand>,
     },
     /// Adds, shows and deletes roles, and changes their permissions.
     Role {
-        /// What to do.
+        /// The subcommand.
         #[command(subcommand)]
         command: Option<RoleCommand>,
     },
-    /// Prints a script that completes command lines in a shell.
+    /// Prints a shell completion script.
     Completion(CompletionArgs),
-    /// Transfers the leadership to another member.
+    /// Transfers leadership to another member.
     MoveLeader(MoveLeaderArgs),
     /// Copies all keys to another cluster, and then every change.
     MakeMirror(MakeMirrorArgs),
-    /// Measures the speed or the memory of the cluster under load.
+    /// Measures the cluster's performance or memory usage under load.
     Check(CheckArgs),
-    /// Shows what the members do, and which prefixes of keys take the most space and writes.
+    /// Shows member activity, and which key prefixes take the most space and writes.
     Top(TopArgs),
-    /// Prints the version of this client and of the API that it speaks.
+    /// Prints the client and API versions.
     Version(VersionArgs),
-    /// Any other word, which may be short for a command.
+    /// Any other word, which may abbreviate a command.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -202,23 +202,23 @@ pub enum Command {
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "put", args_override_self = true)]
 pub struct PutArgs {
-    /// The key, and its value unless that comes from standard input.
+    /// The key, and the value unless it is read from standard input.
     #[arg(value_name = "KEY VALUE")]
     pub words: Vec<OsString>,
 
-    /// Lease to attach the key to, in hexadecimal; 0 is none.
+    /// ID of the lease to attach, in hexadecimal; 0 means none.
     #[arg(long, default_value = "0", allow_hyphen_values = true)]
     pub lease: String,
 
-    /// Return the version that is replaced.
+    /// Return the previous key-value pair.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prev_kv: bool,
 
-    /// Keep the value that the key has.
+    /// Keep the key's current value.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub ignore_value: bool,
 
-    /// Keep the lease that the key has.
+    /// Keep the key's current lease.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub ignore_lease: bool,
 }
@@ -227,11 +227,11 @@ pub struct PutArgs {
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "get", args_override_self = true)]
 pub struct GetArgs {
-    /// The key, and the end of the range (exclusive) if it is one.
+    /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
 
-    /// l: linearizable, s: serializable, answered at once by the server that is asked.
+    /// l: linearizable; s: serializable, served locally without a quorum.
     #[arg(long, default_value = "l", allow_hyphen_values = true)]
     pub consistency: String,
 
@@ -243,27 +243,27 @@ pub struct GetArgs {
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub sort_by: String,
 
-    /// Most results to return; 0 is no limit.
+    /// Maximum number of results; 0 means no limit.
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub limit: i64,
 
-    /// All keys that begin with the key.
+    /// Match all keys with this prefix.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prefix: bool,
 
-    /// All keys from the key on, by byte order.
+    /// Match all keys greater than or equal to the key, in byte order.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub from_key: bool,
 
-    /// Read as of this revision; 0 is the latest.
+    /// Read at this revision; 0 means the latest.
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub rev: i64,
 
-    /// Leave the values out.
+    /// Return keys without values.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub keys_only: bool,
 
-    /// Only the number of keys (with --write-out=fields).
+    /// Return only the number of keys (with --write-out=fields).
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub count_only: bool,
 
@@ -287,7 +287,7 @@ pub struct GetArgs {
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub max_mod_rev: i64,
 
-    /// Let the server send the results in parts.
+    /// Stream the results in chunks.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub stream: bool,
 }
@@ -296,23 +296,23 @@ pub struct GetArgs {
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "del", args_override_self = true)]
 pub struct DelArgs {
-    /// The key, and the end of the range (exclusive) if it is one.
+    /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
 
-    /// All keys that begin with the key.
+    /// Match all keys with this prefix.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prefix: bool,
 
-    /// Return the versions that are deleted.
+    /// Return the deleted key-value pairs.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prev_kv: bool,
 
-    /// All keys from the key on, by byte order.
+    /// Match all keys greater than or equal to the key, in byte order.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub from_key: bool,
 
-    /// Delete a range at once, without a pause to cancel.
+    /// Delete a range immediately, without the delay for canceling.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub range: bool,
 }
@@ -324,7 +324,7 @@ pub struct TxnArgs {
     #[arg(hide = true)]
     pub words: Vec<OsString>,
 
-    /// Say what is expected before each part.
+    /// Prompt before each part.
     #[arg(short, long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub interactive: bool,
 }
@@ -337,7 +337,7 @@ pub struct TxnArgs {
     after_help = "The command runs once for each change, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE in its environment. The variables ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END replace the arguments. With --interactive, each line of standard input is `watch` with its own options and arguments, or `progress`."
 )]
 pub struct WatchArgs {
-    /// The key, and the end of the range (exclusive) if it is one.
+    /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
 
@@ -349,19 +349,19 @@ pub struct WatchArgs {
     #[arg(short, long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub interactive: bool,
 
-    /// All keys that begin with the key.
+    /// Match all keys with this prefix.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prefix: bool,
 
-    /// Begin with the changes of this revision; 0 means those from now on.
+    /// Start at this revision; 0 means from now on.
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub rev: i64,
 
-    /// Print the version that was replaced or deleted too.
+    /// Also print the previous key-value pair.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub prev_kv: bool,
 
-    /// Print the revision now and then while nothing changes.
+    /// Periodically print the revision while nothing changes.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub progress_notify: bool,
 }
@@ -370,51 +370,51 @@ pub struct WatchArgs {
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
 pub struct LeaseArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Option<LeaseCommand>,
 }
 
-/// What can be done with leases.
+/// The subcommands of `lease`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum LeaseCommand {
-    /// Creates a lease, and prints its id.
+    /// Creates a lease, and prints its ID.
     Grant {
         /// Seconds until it expires unless it is renewed.
         #[arg(value_name = "TTL")]
         words: Vec<OsString>,
     },
-    /// Ends a lease, and deletes its keys.
+    /// Revokes a lease, and deletes its keys.
     Revoke {
-        /// Its id, in hexadecimal.
+        /// The lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
     },
-    /// Shows how long a lease lasts.
+    /// Shows the remaining TTL of a lease.
     Timetolive {
-        /// Its id, in hexadecimal.
+        /// The lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
-        /// Show its keys too.
+        /// Also show the attached keys.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         keys: bool,
     },
-    /// Shows the ids of all leases.
+    /// Lists the IDs of all leases.
     List {
-        /// Ignored, as etcdctl does.
+        /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
     /// Renews a lease until it is revoked.
     KeepAlive {
-        /// Its id, in hexadecimal.
+        /// The lease ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
-        /// Renew it only once.
+        /// Renew the lease once, and exit.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         once: bool,
     },
-    /// Anything else: help is printed.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -422,14 +422,14 @@ pub enum LeaseCommand {
 /// `lock NAME [COMMAND]`
 #[derive(Clone, Debug, Parser)]
 #[command(
-    after_help = "Write -- before a command with options: kvctl lock backup -- rsync -a /data /backup. The command has ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment. If the lock is lost because no server responds, the command is terminated."
+    after_help = "Put -- before a command with options: kvctl lock backup -- rsync -a /data /backup. The command has ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment. If the lock is lost because no server responds, the command is terminated."
 )]
 pub struct LockArgs {
     /// The name of the lock, and a command to run while it is held.
     #[arg(value_name = "NAME COMMAND")]
     pub words: Vec<OsString>,
 
-    /// Seconds after which the lock is free if this process dies.
+    /// Seconds after which the lock is released if this process dies.
     #[arg(long, default_value = "10", value_parser = number, allow_hyphen_values = true)]
     pub ttl: i64,
 }
@@ -441,7 +441,7 @@ pub struct ElectArgs {
     #[arg(value_name = "NAME PROPOSAL")]
     pub words: Vec<OsString>,
 
-    /// Only show who leads.
+    /// Only observe the leaders.
     #[arg(short, long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub listen: bool,
 }
@@ -453,19 +453,19 @@ pub struct MakeMirrorArgs {
     #[arg(value_name = "DESTINATION")]
     pub words: Vec<OsString>,
 
-    /// Copy only the keys that begin with this.
+    /// Copy only the keys with this prefix.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub prefix: OsString,
 
-    /// Copy only the changes from this revision on.
+    /// Copy only the changes starting at this revision.
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub rev: i64,
 
-    /// Most changes in one transaction.
+    /// Maximum number of changes per transaction.
     #[arg(long, default_value = "128", value_parser = count, allow_hyphen_values = true)]
     pub max_txn_ops: u64,
 
-    /// Replace the prefix by this one.
+    /// Replace the prefix with this one.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_prefix: OsString,
 
@@ -477,23 +477,23 @@ pub struct MakeMirrorArgs {
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_user: String,
 
-    /// Password of --dest-user.
+    /// Password for --dest-user.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_password: String,
 
-    /// As --insecure-transport, for the destination.
+    /// Like --insecure-transport, for the destination.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
     pub dest_insecure_transport: bool,
 
-    /// A client certificate for the destination.
+    /// Client certificate for the destination.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_cert: String,
 
-    /// Its key.
+    /// Private key for --dest-cert.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_key: String,
 
-    /// The CAs that the destination needs a certificate from.
+    /// CA bundle for verifying the destination's certificate.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     pub dest_cacert: String,
 }
@@ -507,40 +507,40 @@ pub struct CheckArgs {
     pub command: Option<CheckCommand>,
 }
 
-/// What can be checked.
+/// The subcommands of `check`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum CheckCommand {
-    /// Whether writes are fast enough, during one minute.
+    /// Checks write performance for one minute.
     Perf {
         /// How the check runs.
         #[command(flatten)]
         load: CheckLoad,
-        /// Keys are written below this prefix, and deleted at the end.
+        /// Keys are written under this prefix, and deleted at the end.
         #[arg(long, default_value = "/etcdctl-check-perf/", allow_hyphen_values = true)]
         prefix: String,
     },
-    /// How much memory the first endpoint needs for a number of keys.
+    /// Measures the first endpoint's memory usage for a number of keys.
     Datascale {
         /// How the check runs.
         #[command(flatten)]
         load: CheckLoad,
-        /// Keys are written below this prefix, and deleted at the end.
+        /// Keys are written under this prefix, and deleted at the end.
         #[arg(long, default_value = "/etcdctl-check-datascale/", allow_hyphen_values = true)]
         prefix: String,
     },
-    /// Anything else: help is printed.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
 
-/// What both checks take.
+/// The flags shared by both checks.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CheckLoad {
-    /// Ignored, as etcdctl does.
+    /// Ignored, as in etcdctl.
     #[arg(hide = true)]
     pub words: Vec<OsString>,
 
-    /// How much is written: s, m, l or xl.
+    /// Workload size: s, m, l or xl.
     #[arg(long, default_value = "s", allow_hyphen_values = true)]
     pub load: String,
 
@@ -556,14 +556,14 @@ pub struct CheckLoad {
 /// `top`
 #[derive(Clone, Debug, Parser)]
 #[command(
-    after_help = "Any member of a Balsa cluster answers for all of them; etcd has no such service. A prefix ends with / or :. One with more than half of everything is divided into the next ones. The space is that of the latest versions. The writes are the newest ten thousand. Keys: q quits, s sorts the members, + and - change the levels of prefixes. Without a terminal, or with --write-out=json, the view is printed once."
+    after_help = "Any member of a Balsa cluster reports on all members; etcd has no such service. A prefix ends with / or :. One with more than half of the total is split at the next level. Space counts only the latest versions, and writes are the last 10,000. Keys: q quits, s sorts the members, + and - change the prefix depth. Without a terminal, or with --write-out=json, the view is printed once."
 )]
 pub struct TopArgs {
     /// Print the view once, after one interval.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub once: bool,
 
-    /// Time between two answers, from which rates are computed.
+    /// Polling interval, over which rates are computed.
     #[arg(long, default_value = "1s", value_parser = duration, allow_hyphen_values = true)]
     pub interval: Duration,
 
@@ -579,7 +579,7 @@ pub struct CompactionArgs {
     #[arg(value_name = "REVISION")]
     pub words: Vec<OsString>,
 
-    /// Wait until the old versions are gone from the disk.
+    /// Wait until the old versions are removed from disk.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub physical: bool,
 }
@@ -588,21 +588,21 @@ pub struct CompactionArgs {
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
 pub struct AlarmArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Option<AlarmCommand>,
 }
 
-/// What can be done about alarms.
+/// The subcommands of `alarm`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum AlarmCommand {
-    /// All that are raised, with the member that each is about.
+    /// Lists the active alarms, and the member that each concerns.
     List {
         /// The command takes no arguments: any word is an error.
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// Clears all.
+    /// Clears all alarms.
     Disarm {
         /// The command takes no arguments: any word is an error.
         #[arg(hide = true)]
@@ -613,10 +613,10 @@ pub enum AlarmCommand {
     Other(Vec<OsString>),
 }
 
-/// What can be done with snapshots.
+/// The subcommands of `snapshot`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Stores all data of one endpoint in a file, which `balsa restore` and etcdutl read.
+    /// Saves all data of one endpoint to a file that `balsa restore` and etcdutl can read.
     Save {
         /// The file.
         #[arg(value_name = "FILE")]
@@ -630,11 +630,11 @@ pub enum SnapshotCommand {
 /// `defrag`
 #[derive(Clone, Debug, Parser)]
 pub struct DefragArgs {
-    /// Ask all members that the cluster lists, not only the endpoints given.
+    /// Use all members of the cluster, instead of only the given endpoints.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub cluster: Option<bool>,
 
-    /// Ignored, as etcdctl does.
+    /// Ignored, as in etcdctl.
     #[arg(hide = true)]
     pub words: Vec<OsString>,
 }
@@ -643,40 +643,40 @@ pub struct DefragArgs {
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
 pub struct EndpointArgs {
-    /// Ask all members that the cluster lists, not only the endpoints given.
+    /// Use all members of the cluster, instead of only the given endpoints.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub cluster: Option<bool>,
 
-    /// What to ask for.
+    /// What to query.
     #[command(subcommand)]
     pub command: Option<EndpointCommand>,
 }
 
-/// What an endpoint can be asked for.
+/// The subcommands of `endpoint`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum EndpointCommand {
-    /// Whether a linearizable read goes through, and no alarm is raised.
+    /// Checks that a linearizable read succeeds and no alarm is active.
     Health {
-        /// Ignored, as etcdctl does.
+        /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// Version, size, leader, term and index.
+    /// Shows the version, size, leader, term and index.
     Status {
-        /// Ignored, as etcdctl does.
+        /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// The hash of all versions of all keys.
+    /// Shows the hash of all versions of all keys.
     Hashkv {
-        /// Ignored, as etcdctl does.
+        /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,
-        /// The last revision to hash; 0 is the latest.
+        /// The last revision to hash; 0 means the latest.
         #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
         rev: i64,
     },
-    /// Anything else: help is printed.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -685,57 +685,57 @@ pub enum EndpointCommand {
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
 pub struct MemberArgs {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Option<MemberCommand>,
 }
 
-/// What can be asked about members.
+/// The subcommands of `member`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum MemberCommand {
-    /// All members with their addresses.
+    /// Lists all members with their addresses.
     List {
-        /// Ignored, as etcdctl does.
+        /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,
-        /// l: linearizable, s: serializable, what the server that is asked knows.
+        /// l: linearizable; s: serializable, served locally without a quorum.
         #[arg(long, default_value = "l", allow_hyphen_values = true)]
         consistency: String,
     },
-    /// Adds a member, and prints the settings (ETCD_INITIAL_...) with which to start it.
+    /// Adds a member, and prints the settings (ETCD_INITIAL_...) to start it with.
     Add {
-        /// Its name.
+        /// The member's name.
         #[arg(value_name = "NAME")]
         words: Vec<OsString>,
-        /// Where the other members reach it, with commas between the URLs.
+        /// Comma-separated URLs at which the other members reach it.
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         peer_urls: String,
-        /// Give it no vote until it is promoted.
+        /// Add it as a learner, which does not vote until it is promoted.
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         learner: bool,
     },
-    /// Removes a member for good; it stops by itself.
+    /// Removes a member permanently; the member then shuts down.
     Remove {
-        /// Its id, in hexadecimal.
+        /// The member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
     },
     /// Changes the URLs at which the other members reach a member.
     Update {
-        /// Its id, in hexadecimal.
+        /// The member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
-        /// Where, with commas between the URLs.
+        /// The new peer URLs, comma-separated.
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         peer_urls: String,
     },
-    /// Gives a learner that has caught up a vote.
+    /// Promotes a learner that has caught up to a voter.
     Promote {
-        /// Its id, in hexadecimal.
+        /// The member ID, in hexadecimal.
         #[arg(value_name = "ID")]
         words: Vec<OsString>,
     },
-    /// Anything else: help is printed.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -743,7 +743,7 @@ pub enum MemberCommand {
 /// `completion bash|zsh|fish|powershell`
 #[derive(Clone, Debug, Parser)]
 #[command(
-    after_help = "For the shell that runs: source <(kvctl completion bash). For every one: kvctl completion bash > /etc/bash_completion.d/kvctl, kvctl completion zsh > \"${fpath[1]}/_kvctl\", kvctl completion fish > ~/.config/fish/completions/kvctl.fish."
+    after_help = "For the current shell: source <(kvctl completion bash). To install permanently: kvctl completion bash > /etc/bash_completion.d/kvctl, kvctl completion zsh > \"${fpath[1]}/_kvctl\", kvctl completion fish > ~/.config/fish/completions/kvctl.fish."
 )]
 pub struct CompletionArgs {
     /// The shell: bash, zsh, fish or powershell.
@@ -754,7 +754,7 @@ pub struct CompletionArgs {
 /// `move-leader ID`
 #[derive(Clone, Debug, Parser)]
 pub struct MoveLeaderArgs {
-    /// The id of the member that is to lead, in hexadecimal.
+    /// The ID of the new leader, in hexadecimal.
     #[arg(value_name = "ID")]
     pub words: Vec<OsString>,
 }
@@ -762,7 +762,7 @@ pub struct MoveLeaderArgs {
 /// `version`
 #[derive(Clone, Debug, Parser)]
 pub struct VersionArgs {
-    /// Ignored, as etcdctl does.
+    /// Ignored, as in etcdctl.
     #[arg(hide = true)]
     pub words: Vec<OsString>,
 }

@@ -12,7 +12,7 @@ use super::{bad_arguments, bytes, print_help, print_response};
 use crate::args::{AuthCommand, Globals, RoleCommand, UserCommand};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::Failure;
-use crate::print::{AuthAnswer, AuthContent, Output, Response, permitted_keys};
+use crate::print::{AuthContent, AuthResponse, Output, Response, permitted_keys};
 use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::settings::Settings;
 use crate::terminal;
@@ -22,7 +22,7 @@ type Api = AuthClient<Connection>;
 /// Runs a subcommand of `auth`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run_auth(globals: &Globals, command: Option<AuthCommand>) -> Result<(), Failure> {
     match command {
         None => print_help(&["auth"], &[]),
@@ -34,40 +34,40 @@ pub async fn run_auth(globals: &Globals, command: Option<AuthCommand>) -> Result
         }
         Some(AuthCommand::Disable { words }) => {
             let [] = names(&words, "auth disable command does not accept any arguments")?;
-            Session::new(globals)?.ask(Api::auth_disable, wire::AuthDisableRequest {}).await?;
+            Session::new(globals)?.call(Api::auth_disable, wire::AuthDisableRequest {}).await?;
             terminal::print(b"Authentication Disabled\n")
         }
         Some(AuthCommand::Status { words }) => {
             let [] = names(&words, "auth status command does not accept any arguments")?;
             let mut session = Session::new(globals)?;
-            let found = session.ask(Api::auth_status, wire::AuthStatusRequest {}).await?;
-            session.print(&found, AuthContent::Status(found.enabled, found.auth_revision))
+            let response = session.call(Api::auth_status, wire::AuthStatusRequest {}).await?;
+            session.print(&response, AuthContent::Status(response.enabled, response.auth_revision))
         }
     }
 }
 
-/// As in etcdctl, the user `root` gets the role `root` if it lacks it.
+/// As in etcdctl, grants the role `root` to the user `root` if it is missing.
 async fn enable(session: &mut Session) -> Result<(), Failure> {
-    match session.ask(Api::auth_enable, wire::AuthEnableRequest {}).await {
+    match session.call(Api::auth_enable, wire::AuthEnableRequest {}).await {
         Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
         outcome => return outcome.map(drop),
     }
     let root = || "root".to_owned();
-    match session.ask(Api::role_add, wire::AuthRoleAddRequest { name: root() }).await {
+    match session.call(Api::role_add, wire::AuthRoleAddRequest { name: root() }).await {
         Err(failure) if failure.message() != "etcdserver: role name already exists" => {
             return Err(failure);
         }
         _ => {}
     }
     let grant = wire::AuthUserGrantRoleRequest { user: root(), role: root() };
-    session.ask(Api::user_grant_role, grant).await?;
-    session.ask(Api::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
+    session.call(Api::user_grant_role, grant).await?;
+    session.call(Api::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
 }
 
 /// Runs a subcommand of `user`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("user {command} requires {what} as its argument");
     match command {
@@ -100,8 +100,8 @@ pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result
         Some(UserCommand::List { words }) => {
             let [] = names(&words, "user list command requires no arguments")?;
             let mut session = Session::new(globals)?;
-            let found = session.ask(Api::user_list, wire::AuthUserListRequest {}).await?;
-            session.print(&found, AuthContent::Users(found.users.clone()))
+            let response = session.call(Api::user_list, wire::AuthUserListRequest {}).await?;
+            session.print(&response, AuthContent::Users(response.users.clone()))
         }
         Some(UserCommand::Passwd { words, interactive }) => {
             let [name] = names(&words, &needs("passwd command", "user name"))?;
@@ -143,7 +143,7 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
 /// Runs a subcommand of `role`.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("role {command} command requires {what} as its argument");
     match command {
@@ -166,8 +166,8 @@ pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result
         Some(RoleCommand::List { words }) => {
             let [] = names(&words, "role list command requires no arguments")?;
             let mut session = Session::new(globals)?;
-            let found = session.ask(Api::role_list, wire::AuthRoleListRequest {}).await?;
-            session.print(&found, AuthContent::Roles(found.roles.clone()))
+            let response = session.call(Api::role_list, wire::AuthRoleListRequest {}).await?;
+            session.print(&response, AuthContent::Roles(response.roles.clone()))
         }
         Some(RoleCommand::GrantPermission { words, prefix, from_key }) => {
             let [name, kind, key, rest @ ..] = &words[..] else {
@@ -202,7 +202,7 @@ pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result
     }
 }
 
-/// A permission for the keys that arguments and flags name. An empty key is the smallest one.
+/// A permission for the keys that the arguments and flags select.
 fn keys(
     key: &OsString,
     rest: &[OsString],
@@ -235,17 +235,17 @@ fn text(word: &OsString) -> String {
     word.to_string_lossy().into_owned()
 }
 
-/// Makes a change, and prints the response. `done` is its text in the format `simple`.
-async fn change<Q: Clone, A: Message>(
+/// Makes a change, and prints the response. `done` is the message for the `simple` format.
+async fn change<Q: Clone, R: Message>(
     globals: &Globals,
-    method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<A>, Status>,
+    method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<R>, Status>,
     request: Q,
     done: String,
 ) -> Result<(), Failure> {
     let mut session = Session { kind: RequestKind::Write, ..Session::new(globals)? };
     session.output.reject_table()?;
-    let answer = session.ask(method, request).await?;
-    session.print(&answer, AuthContent::Done(done))
+    let response = session.call(method, request).await?;
+    session.print(&response, AuthContent::Done(done))
 }
 
 /// The connection and the output of one command.
@@ -259,28 +259,28 @@ impl Session {
     fn new(globals: &Globals) -> Result<Session, Failure> {
         let settings = Settings::resolve(globals)?;
         let servers = Servers::new(&settings, &settings.endpoints)?;
-        Ok(Session { servers, output: settings.output, kind: RequestKind::Repeatable })
+        Ok(Session { servers, output: settings.output, kind: RequestKind::Idempotent })
     }
 
-    async fn ask<Q: Clone, A>(
+    async fn call<Q: Clone, R>(
         &mut self,
-        method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<A>, Status>,
+        method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<R>, Status>,
         request: Q,
-    ) -> Result<A, Failure> {
-        let asked = self.servers.request(self.kind, async |connection| {
+    ) -> Result<R, Failure> {
+        let called = self.servers.request(self.kind, async |connection| {
             Ok(method(&mut Api::new(connection), request.clone()).await?.into_inner())
         });
-        asked.await
+        called.await
     }
 
     async fn show_user(&mut self, name: String, with_permissions: bool) -> Result<(), Failure> {
-        let found =
-            self.ask(Api::user_get, wire::AuthUserGetRequest { name: name.clone() }).await?;
+        let response =
+            self.call(Api::user_get, wire::AuthUserGetRequest { name: name.clone() }).await?;
         if !with_permissions {
-            return self.print(&found, AuthContent::User(name, found.roles.clone()));
+            return self.print(&response, AuthContent::User(name, response.roles.clone()));
         }
         terminal::print(format!("User: {name}\n").as_bytes())?;
-        for role in found.roles {
+        for role in response.roles {
             terminal::print(b"\n")?;
             self.show_role(role).await?;
         }
@@ -288,16 +288,16 @@ impl Session {
     }
 
     async fn show_role(&mut self, role: String) -> Result<(), Failure> {
-        let found =
-            self.ask(Api::role_get, wire::AuthRoleGetRequest { role: role.clone() }).await?;
-        self.print(&found, AuthContent::Role(role, found.perm.clone()))
+        let response =
+            self.call(Api::role_get, wire::AuthRoleGetRequest { role: role.clone() }).await?;
+        self.print(&response, AuthContent::Role(role, response.perm.clone()))
     }
 
     fn print(&self, response: &impl Message, content: AuthContent) -> Result<(), Failure> {
         let protobuf = response.encode_to_vec();
-        // The header is the first field of all responses, and the only one of this type.
+        // Every response has the header as its first field, and this type has no other fields.
         let first = wire::AuthEnableResponse::decode(&protobuf[..]).unwrap_or_default();
-        let answer = AuthAnswer { header: first.header, content, protobuf };
-        print_response(&Response::Auth(answer), self.output)
+        let response = AuthResponse { header: first.header, content, protobuf };
+        print_response(&Response::Auth(response), self.output)
     }
 }

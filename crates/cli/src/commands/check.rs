@@ -1,6 +1,6 @@
-//! `check perf` and `check datascale`: write many keys, and judge the cluster by that.
+//! `check perf` and `check datascale`: put the cluster under write load, and report pass or fail.
 //!
-//! The loads and the verdicts are etcdctl's. The keys are deleted at the end, also after an
+//! The workloads and thresholds are etcdctl's. The keys are deleted at the end, even after an
 //! interrupt.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
 use super::print_help;
-use super::process::EndSignals;
+use super::process::ShutdownSignals;
 use super::queue::interrupted;
 use crate::args::{CheckArgs, CheckCommand, CheckLoad, Globals};
 use crate::connection::{RequestKind, Servers, fetch_page, run_request};
@@ -24,9 +24,9 @@ use crate::request::get_prefix;
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};
 
-/// How many keys are written.
+/// A workload.
 struct Load {
-    /// The clients, each with its own connection.
+    /// The number of clients, each with a separate connection.
     clients: usize,
     /// The keys: per second for `perf`, in total for `datascale`.
     keys: u64,
@@ -41,7 +41,7 @@ const PERF: [Load; 4] = [
 ];
 
 /// The duration of `perf`.
-const PERF_TIME: Duration = Duration::from_secs(60);
+const PERF_DURATION: Duration = Duration::from_secs(60);
 
 /// The loads of `datascale`: s, m, l and xl.
 const DATASCALE: [Load; 4] = [
@@ -55,15 +55,15 @@ const DATASCALE: [Load; 4] = [
 const NAMES: [[&str; 2]; 4] = [["s", "small"], ["m", "medium"], ["l", "large"], ["xl", "xLarge"]];
 
 /// The command timeout for deletions, compactions and defragmentations.
-const CLEANUP_TIME: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The most keys that are deleted at once, since servers limit the cost of a request.
-const DELETED_KEYS: i64 = 10_000;
+/// The number of keys deleted per request, since servers limit the cost of a request.
+const DELETE_BATCH_KEYS: i64 = 10_000;
 
 /// Runs one of the checks.
 ///
 /// # Errors
-/// The arguments are wrong, the prefix has keys, or the cluster does not pass.
+/// The arguments are invalid, the prefix has keys, or the check fails.
 pub async fn run(globals: &Globals, args: CheckArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["check"], &[]),
@@ -80,14 +80,14 @@ pub async fn run(globals: &Globals, args: CheckArgs) -> Result<(), Failure> {
 async fn check_perf(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result<(), Failure> {
     let load = find(&PERF, &args.load)?;
     let settings = Settings::resolve(globals)?;
-    let mut signals = EndSignals::receive()?;
+    let mut signals = ShutdownSignals::receive()?;
     reject_existing(&settings, prefix, "'").await?;
     // The keys have 256 bytes and the values 1024, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 256, 1024).await?;
     let per_second = u32::try_from(load.keys).unwrap_or(u32::MAX);
     tokio::select! {
-        () = writers.write_for(PERF_TIME, per_second) => {}
-        // The verdict is about the time until then.
+        () = writers.write_for(PERF_DURATION, per_second) => {}
+        // The verdict then covers the time up to the signal.
         _ = signals.next() => {}
     }
     let statistics = writers.finish().await;
@@ -112,7 +112,7 @@ async fn check_perf(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result
 async fn check_datascale(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result<(), Failure> {
     let load = find(&DATASCALE, &args.load)?;
     let settings = Settings::resolve(globals)?;
-    let mut signals = EndSignals::receive()?;
+    let mut signals = ShutdownSignals::receive()?;
     reject_existing(&settings, prefix, "").await?;
     let before = resident_memory(&settings, "before").await?;
     // The keys and the values have 512 bytes each, as in etcdctl.
@@ -152,8 +152,8 @@ fn find<'a>(loads: &'a [Load; 4], name: &str) -> Result<&'a Load, Failure> {
     })
 }
 
-/// Rejects a prefix that has keys, since they would be deleted. The message has `mark` before and
-/// after the command that it names, as in etcdctl.
+/// Rejects a prefix that has keys, since they would be deleted. As in etcdctl, `mark` surrounds the
+/// suggested command.
 async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Result<(), Failure> {
     let found = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
         let request = RangeRequest { limit: 1, keys_only: true, ..get_prefix(prefix.as_bytes()) };
@@ -171,12 +171,12 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
     ))
 }
 
-/// Deletes the keys of a check in parts. Returns the last revision.
+/// Deletes a check's keys in batches. Returns the last revision.
 async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> {
-    let settings = Settings { command_timeout: CLEANUP_TIME, ..settings.clone() };
+    let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..settings.clone() };
     let mut servers = Servers::new(&settings, &settings.endpoints)?;
     let list =
-        RangeRequest { limit: DELETED_KEYS, keys_only: true, ..get_prefix(prefix.as_bytes()) };
+        RangeRequest { limit: DELETE_BATCH_KEYS, keys_only: true, ..get_prefix(prefix.as_bytes()) };
     loop {
         let page = servers.request(RequestKind::Read, async |connection| {
             Ok(connection.kv().range(list.clone()).await?.into_inner())
@@ -190,7 +190,7 @@ async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> 
             range_end: [&last.key[..], b"\0"].concat().into(),
             prev_kv: false,
         };
-        let deleted = servers.request(RequestKind::Repeatable, async |connection| {
+        let deleted = servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.kv().delete_range(delete.clone()).await?)
         });
         deleted.await?;
@@ -198,7 +198,7 @@ async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> 
 }
 
 async fn compact(settings: &Settings, revision: i64) -> Result<(), Failure> {
-    let settings = Settings { command_timeout: CLEANUP_TIME, ..settings.clone() };
+    let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..settings.clone() };
     terminal::print(format!("Compacting with revision {revision}\n").as_bytes())?;
     run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
         Ok(connection.kv().compact(CompactionRequest { revision, physical: true }).await?)
@@ -208,7 +208,7 @@ async fn compact(settings: &Settings, revision: i64) -> Result<(), Failure> {
 }
 
 async fn defragment(settings: &Settings) -> Result<(), Failure> {
-    let settings = Settings { command_timeout: CLEANUP_TIME, ..settings.clone() };
+    let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..settings.clone() };
     for endpoint in &settings.endpoints {
         let name = quote(endpoint.as_bytes());
         terminal::print(format!("Defragmenting {name}\n").as_bytes())?;
@@ -222,7 +222,7 @@ async fn defragment(settings: &Settings) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The metric with the memory of a process.
+/// The metric for a process's resident memory.
 const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 
 /// The memory of the first endpoint's process, in bytes.
@@ -243,7 +243,7 @@ async fn resident_memory(settings: &Settings, when: &str) -> Result<f64, Failure
     Err(Failure::reported())
 }
 
-/// Clients that write keys at the same time.
+/// Clients that write keys concurrently.
 struct Writers {
     prefix: String,
     key_bytes: usize,
@@ -256,14 +256,14 @@ struct Writers {
     statistics: Statistics,
 }
 
-/// The end of one request.
+/// A completed request.
 struct Written {
     client: Servers,
     took: Duration,
     outcome: Result<(), Failure>,
 }
 
-/// How far [`Writers::write_for`] may be behind its schedule. Older requests are left out.
+/// How far [`Writers::write_for`] may fall behind schedule. Older requests are skipped.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
 impl Writers {
@@ -294,7 +294,7 @@ impl Writers {
         })
     }
 
-    /// Writes keys for some time, at most `per_second` keys in a second.
+    /// Writes keys for `time`, at a rate of up to `per_second`.
     async fn write_for(&mut self, time: Duration, per_second: u32) {
         let mut progress = Progress::new();
         let end = Instant::now() + time;
@@ -343,7 +343,8 @@ impl Writers {
         });
     }
 
-    /// The next key. The multiplication spreads the keys over the whole range, without repetition.
+    /// The next key. Multiplying by an odd number spreads the keys over the range without
+    /// collisions.
     fn key(&self) -> Vec<u8> {
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut key = self.prefix.clone().into_bytes();
@@ -352,13 +353,13 @@ impl Writers {
         key
     }
 
-    /// Counts a completed request. Its client is idle again.
+    /// Records a completed request, and marks its client idle.
     fn complete(&mut self, written: Written) {
         self.statistics.add(written.took, written.outcome);
         self.idle.push(written.client);
     }
 
-    /// Waits for the requests that were sent.
+    /// Waits for the requests in flight.
     async fn finish(mut self) -> Statistics {
         while let Some(written) = self.busy.join_next().await {
             if let Ok(written) = written {
@@ -369,10 +370,10 @@ impl Writers {
     }
 }
 
-/// The durations and errors of requests.
+/// Request latencies and errors.
 #[derive(Default)]
 struct Statistics {
-    /// The time for all requests.
+    /// The duration of the whole run.
     total: Duration,
     /// The number of successful requests.
     count: u64,
@@ -417,7 +418,7 @@ impl Statistics {
         text
     }
 
-    /// The verdict of `perf` for a wanted number of keys per second, and whether it is good.
+    /// The report of `perf` for a target rate in keys per second, and whether the check passed.
     fn judge(&self, wanted: u64) -> (String, bool) {
         let mut text = String::new();
         let mut passed = self.errors.is_empty();

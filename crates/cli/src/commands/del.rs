@@ -13,13 +13,13 @@ use crate::print::Response;
 use crate::settings::Settings;
 use crate::terminal;
 
-/// The pause before a range is deleted, in which the user can cancel.
-const CANCEL_PAUSE: Duration = Duration::from_secs(2);
+/// How long the user has to cancel a range deletion.
+const CANCEL_DELAY: Duration = Duration::from_secs(2);
 
 /// Deletes keys, and prints the response.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
@@ -31,11 +31,11 @@ pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
     print_response(&Response::Del(response), settings.output)
 }
 
-/// The key and the options for these arguments. For a range without the flag `--range`, prints a
-/// warning and waits.
+/// Builds the request from the arguments. For a range without `--range`, prints a warning and
+/// waits.
 ///
 /// # Errors
-/// The key is missing, there are too many arguments, or flags contradict each other.
+/// The key is missing, there are too many arguments, or flags conflict.
 pub fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
     let usage = "del command needs one argument as key and an optional argument as range_end";
     if args.words.len() > 2 {
@@ -54,5 +54,5 @@ fn warn(key: &[u8], end: &[u8]) {
         quote(key),
         quote(end)
     ));
-    std::thread::sleep(CANCEL_PAUSE);
+    std::thread::sleep(CANCEL_DELAY);
 }

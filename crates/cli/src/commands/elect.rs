@@ -1,4 +1,4 @@
-//! `elect`: takes part in an election, or shows who leads.
+//! `elect`: campaigns in an election, or observes its leaders.
 
 use bytes::Bytes;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 use proto::mvccpb::KeyValue;
 use proto::mvccpb::event::EventType;
 
-use super::process::EndSignals;
+use super::process::ShutdownSignals;
 use super::queue::{Contender, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{ElectArgs, Globals};
@@ -19,13 +19,13 @@ use crate::print::Response;
 use crate::request::get_prefix;
 use crate::settings::Settings;
 
-/// The time in seconds after which another process can lead if this one dies.
+/// The lease TTL: another process can lead this many seconds after this one dies.
 const TTL: i64 = 60;
 
-/// Leads until a signal comes, or shows each leader.
+/// Leads until a signal arrives, or prints each leader.
 ///
 /// # Errors
-/// The arguments are wrong, the server rejects, or the leadership was lost.
+/// The arguments are invalid, a request failed, or leadership was lost.
 pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
     let (name, proposal) = match args.words.as_slice() {
         [_] if !args.listen => {
@@ -42,7 +42,7 @@ pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
     };
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
-    let mut signals = EndSignals::receive()?;
+    let mut signals = ShutdownSignals::receive()?;
     let name = bytes(name);
     match proposal {
         Some(proposal) => campaign(&settings, &name, &bytes(proposal), &mut signals).await,
@@ -53,12 +53,12 @@ pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
     }
 }
 
-/// Waits for the leadership, and holds it until a signal comes.
+/// Waits for leadership, and holds it until a signal arrives.
 async fn campaign(
     settings: &Settings,
     name: &[u8],
     proposal: &[u8],
-    signals: &mut EndSignals,
+    signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
     let (mut contender, mut session) = Contender::enter(settings, name, proposal, TTL).await?;
     let elected = tokio::select! {
@@ -92,13 +92,13 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
     };
     let mut servers = Servers::new(settings, &settings.endpoints)?;
     loop {
-        let found = servers.request_until_answered(RequestKind::Read, async |connection| {
+        let found = servers.request_with_failover(RequestKind::Read, async |connection| {
             Ok(connection.kv().range(first.clone()).await?.into_inner())
         });
         let found = found.await?;
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         let Some(leader) = found.kvs.into_iter().next() else {
-            // Nobody leads: wait for the next change of the election's keys, and read them again.
+            // No leader: wait for the election's keys to change, then read them again.
             let request = WatchCreateRequest {
                 key: first.key.clone(),
                 range_end: first.range_end.clone(),
@@ -115,7 +115,7 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Prints the values that a leader publishes, until it does not lead any more.
+/// Prints the values that a leader publishes, until it steps down.
 async fn follow(settings: &Settings, key: Bytes, start_revision: i64) -> Result<(), Failure> {
     let request = WatchCreateRequest { key, start_revision, ..Default::default() };
     let mut watcher = Watcher::new(settings, request)?;
@@ -145,7 +145,7 @@ fn print(
     print_response(&Response::Get(response), settings.output)
 }
 
-/// Returns an error if the server has ended the watch for another reason than a compaction.
+/// Fails if the server canceled the watch for any reason other than compaction.
 fn check(response: &WatchResponse) -> Result<(), Failure> {
     match response.canceled && response.compact_revision == 0 {
         true => {

@@ -18,7 +18,7 @@ use crate::terminal;
 /// Queries the endpoints, and prints their responses.
 ///
 /// # Errors
-/// An endpoint did not respond, or is not healthy.
+/// An endpoint did not respond, or is unhealthy.
 pub async fn run(globals: &Globals, args: EndpointArgs) -> Result<(), Failure> {
     let command = match args.command {
         None => return print_help(&["endpoint"], &[]),
@@ -55,23 +55,23 @@ pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
     })?;
     for member in list.members.iter().filter(|member| member.client_ur_ls.is_empty()) {
         let id = member.id;
-        terminal::print_note(format_args!("member {id:x} is not asked: it has never joined"));
+        terminal::print_note(format_args!("member {id:x} is skipped: it has never joined"));
     }
     Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
 async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failure> {
-    let asked = query_all(settings, endpoints, async |settings, endpoint| {
+    let queried = query_all(settings, endpoints, async |settings, endpoint| {
         run_request(settings, endpoint, RequestKind::Read, async |connection| {
             Ok(connection.maintenance().status(StatusRequest {}).await?.into_inner())
         })
         .await
     });
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut failed = false;
-    for (endpoint, answer) in asked.await? {
-        match answer {
-            Ok(answer) => answers.push((endpoint, answer)),
+    for (endpoint, response) in queried.await? {
+        match response {
+            Ok(response) => responses.push((endpoint, response)),
             Err(failure) => {
                 failed = true;
                 print_failure(
@@ -81,37 +81,37 @@ async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
             }
         }
     }
-    print_response(&Response::Status(answers), settings.output)?;
+    print_response(&Response::Status(responses), settings.output)?;
     if failed { Err(Failure::reported()) } else { Ok(()) }
 }
 
 async fn hash(settings: &Settings, endpoints: Vec<String>, revision: i64) -> Result<(), Failure> {
-    let asked = query_all(settings, endpoints, async move |settings, endpoint| {
+    let queried = query_all(settings, endpoints, async move |settings, endpoint| {
         run_request(settings, endpoint, RequestKind::Read, async |connection| {
             Ok(connection.maintenance().hash_kv(HashKvRequest { revision }).await?.into_inner())
         })
         .await
     });
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut last = None;
-    for (endpoint, answer) in asked.await? {
-        match answer {
-            Ok(answer) => answers.push((endpoint, answer)),
+    for (endpoint, response) in queried.await? {
+        match response {
+            Ok(response) => responses.push((endpoint, response)),
             Err(failure) => {
                 print_failure(&format!("Failed to get the hash of endpoint {endpoint}"), &failure);
                 last = Some(Failure { hint: None, ..failure });
             }
         }
     }
-    print_response(&Response::Hash(answers), settings.output)?;
+    print_response(&Response::Hash(responses), settings.output)?;
     last.map_or(Ok(()), Err)
 }
 
 async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failure> {
-    let asked = query_all(settings, endpoints, async |settings, endpoint| {
+    let queried = query_all(settings, endpoints, async |settings, endpoint| {
         check_health(settings, endpoint).await
     });
-    let mut list: Vec<Health> = asked.await?.into_iter().map(|(_, health)| health).collect();
+    let mut list: Vec<Health> = queried.await?.into_iter().map(|(_, health)| health).collect();
     // The fastest endpoints are printed first.
     list.sort_by_key(|health| health.took);
     if settings.output.format == Format::Simple {
@@ -139,26 +139,26 @@ async fn query_all<T: 'static>(
         .map(|endpoint| {
             let (settings, query) = (settings.clone(), query.clone());
             local.spawn_local(async move {
-                let answer = query(&settings, std::slice::from_ref(&endpoint)).await;
-                (endpoint, answer)
+                let response = query(&settings, std::slice::from_ref(&endpoint)).await;
+                (endpoint, response)
             })
         })
         .collect();
     local
         .run_until(async move {
-            let mut answers = Vec::with_capacity(tasks.len());
+            let mut responses = Vec::with_capacity(tasks.len());
             for task in tasks {
-                answers.push(task.await.map_err(|error| {
-                    Failure::new(Exit::Error, format!("an endpoint was not asked: {error}"))
+                responses.push(task.await.map_err(|error| {
+                    Failure::new(Exit::Error, format!("failed to query an endpoint: {error}"))
                 })?);
             }
-            Ok(answers)
+            Ok(responses)
         })
         .await
 }
 
-/// Checks one endpoint. A linearizable read shows that it has a leader and a quorum, and the alarms
-/// show what it rejects.
+/// Checks one endpoint. A linearizable read proves that it has a leader and a quorum, and the
+/// alarms show whether it rejects requests.
 async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     let started = Instant::now();
     let outcome = run_request(settings, endpoint, RequestKind::Read, async |connection| {
@@ -189,8 +189,8 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     }
 }
 
-/// Reads a key. Any key will do. A missing permission is no error, since checking it needs a quorum
-/// too.
+/// Reads an arbitrary key. "Permission denied" counts as success, since that check also needs a
+/// quorum.
 async fn read(connection: &Connection) -> Result<(), Failure> {
     let request = RangeRequest { key: "health".into(), ..Default::default() };
     match connection.kv().range(request).await.map_err(Failure::from) {

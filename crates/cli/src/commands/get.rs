@@ -13,7 +13,7 @@ use crate::settings::Settings;
 /// Reads keys, and prints the response.
 ///
 /// # Errors
-/// The arguments are wrong, the server rejects, or the format does not support the response.
+/// The arguments are invalid, the request failed, or the format cannot print the response.
 pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
@@ -44,11 +44,11 @@ pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
 /// Builds the request from the arguments.
 ///
 /// # Errors
-/// The key is missing, flags contradict each other or have unknown values.
+/// The key is missing, or flags conflict or have unknown values.
 pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
     let missing = "get command needs one argument as key and an optional argument as range_end";
-    // As in etcdctl, a missing key, or `--prefix` with `--from-key`, is reported first. The errors
-    // for these come from `parse_range`.
+    // As in etcdctl, a missing key and `--prefix` with `--from-key` are reported first, by
+    // `parse_range`.
     if args.keys_only
         && args.count_only
         && !args.words.is_empty()
@@ -66,7 +66,7 @@ pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
         sort => sort,
     };
     let serializable = is_serializable(&args.consistency)?;
-    // The names are those in etcdctl's messages.
+    // These names appear in etcdctl's messages.
     check_bounds("getMinCreateRev", args.min_create_rev, "getMaxCreateRev", args.max_create_rev)?;
     check_bounds("getMinModRev", args.min_mod_rev, "getMaxModRev", args.max_mod_rev)?;
     Ok(RangeRequest {
@@ -109,30 +109,30 @@ fn target(args: &GetArgs) -> Result<SortTarget, Failure> {
     }
 }
 
-fn check_bounds(least_name: &str, least: i64, most_name: &str, most: i64) -> Result<(), Failure> {
-    if most > 0 && least > most {
+fn check_bounds(min_name: &str, min: i64, max_name: &str, max: i64) -> Result<(), Failure> {
+    if max > 0 && min > max {
         return Err(Failure::new(
             Exit::BadFeature,
-            format!("{least_name}(={least}) > {most_name}(={most})"),
+            format!("{min_name}(={min}) > {max_name}(={max})"),
         ));
     }
     Ok(())
 }
 
-/// Reads a streamed response and joins its parts.
+/// Reads a streamed response and merges its chunks.
 async fn streamed(
     connection: &Connection,
     request: RangeRequest,
 ) -> Result<RangeResponse, Failure> {
     let mut stream = connection.kv().range_stream(request).await?.into_inner();
-    let mut whole = RangeResponse::default();
-    while let Some(part) = stream.message().await?.and_then(|part| part.range_response) {
-        // The keys are concatenated. The last header and the last count other than 0 are kept.
-        // `more` is set if any part sets it.
-        whole.kvs.extend(part.kvs);
-        whole.header = part.header.or(whole.header);
-        whole.more |= part.more;
-        whole.count = if part.count == 0 { whole.count } else { part.count };
+    let mut merged = RangeResponse::default();
+    while let Some(chunk) = stream.message().await?.and_then(|chunk| chunk.range_response) {
+        // Keys are concatenated, the last header and the last nonzero count win, and `more` is set
+        // if any chunk sets it.
+        merged.kvs.extend(chunk.kvs);
+        merged.header = chunk.header.or(merged.header);
+        merged.more |= chunk.more;
+        merged.count = if chunk.count == 0 { merged.count } else { chunk.count };
     }
-    Ok(whole)
+    Ok(merged)
 }

@@ -19,7 +19,7 @@ use crate::terminal;
 /// Runs a subcommand.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run(globals: &Globals, args: LeaseArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["lease"], &[]),
@@ -41,7 +41,7 @@ async fn grant(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
     let ttl = parse_int(&ttl, 10).map_err(|error| bad_arguments(&format!("bad TTL ({error})")))?;
     let settings = resolve(globals)?;
     // If the first response is lost, its lease is never renewed, and expires.
-    let granted = request(&settings, RequestKind::Repeatable, async |connection| {
+    let granted = request(&settings, RequestKind::Idempotent, async |connection| {
         Ok(connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner())
     });
     let granted = granted.await.map_err(|failure| failure.within("failed to grant lease"))?;
@@ -99,7 +99,7 @@ async fn keep_alive(globals: &Globals, words: &[OsString], once: bool) -> Result
     }
 }
 
-/// The settings. The format `table` is an error, because it does not support leases.
+/// Resolves the settings, and rejects the `table` format, which cannot print leases.
 fn resolve(globals: &Globals) -> Result<Settings, Failure> {
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
@@ -109,9 +109,9 @@ fn resolve(globals: &Globals) -> Result<Settings, Failure> {
 async fn request<T>(
     settings: &Settings,
     kind: RequestKind,
-    ask: impl AsyncFn(Connection) -> Result<T, Failure>,
+    send: impl AsyncFn(Connection) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    run_request(settings, &settings.endpoints, kind, ask).await
+    run_request(settings, &settings.endpoints, kind, send).await
 }
 
 /// The only argument, or an error with this message.
@@ -127,7 +127,7 @@ fn lease_id(word: &str) -> Result<i64, Failure> {
         .map_err(|error| bad_arguments(&format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
-/// As in etcdctl, some subcommands have this exit code for all errors of the server.
+/// As in etcdctl, some subcommands use this exit code for all server errors.
 fn as_connection_failure(failure: Failure) -> Failure {
     match failure.exit {
         Exit::Error => Failure { exit: Exit::BadConnection, ..failure },

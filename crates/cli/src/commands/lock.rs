@@ -1,4 +1,4 @@
-//! `lock`: acquires a lock, and holds it until a signal comes or a command ends.
+//! `lock`: acquires a lock, and holds it until a signal arrives or a command exits.
 
 use std::ffi::OsString;
 
@@ -8,7 +8,7 @@ use tokio::process::Child;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Duration, sleep};
 
-use super::process::{self, EndSignals};
+use super::process::{self, ShutdownSignals};
 use super::queue::{Contender, Session, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{Globals, LockArgs};
@@ -16,16 +16,16 @@ use crate::failure::{Exit, Failure};
 use crate::print::Response;
 use crate::settings::Settings;
 
-/// The time to live, in seconds, if the value of `--ttl` is not positive.
+/// The TTL in seconds if `--ttl` is not positive.
 const DEFAULT_TTL: i64 = 60;
 
-/// The time in which a command must end after its lock was lost. Then it is killed.
-const END_TIME: Duration = Duration::from_secs(10);
+/// How long a command has to exit after the lock is lost, before it is killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Acquires the lock. Releases it after a command has ended, or after a signal.
+/// Acquires the lock, and releases it when the command exits or a signal arrives.
 ///
 /// # Errors
-/// The name is missing, the server rejects, the lock was lost, or the command has failed.
+/// The name is missing, a request failed, the lock was lost, or the command failed.
 pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
     let Some((name, command)) = args.words.split_first() else {
         return Err(bad_arguments(
@@ -34,7 +34,7 @@ pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
     };
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
-    let mut signals = EndSignals::receive()?;
+    let mut signals = ShutdownSignals::receive()?;
     let ttl = if args.ttl > 0 { args.ttl } else { DEFAULT_TTL };
     let (mut contender, mut session) = Contender::enter(&settings, &bytes(name), b"", ttl).await?;
     let acquired = tokio::select! {
@@ -53,21 +53,21 @@ pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
         }
         Ok(own) => run_command(command, &own, &mut session, &mut signals).await,
     };
-    // The command's failure is more important than that of the release.
+    // The command's failure takes precedence over a failed release.
     let released = contender.leave().await;
     outcome.and(released)
 }
 
 /// Runs the command while the lock is held.
 ///
-/// A signal to terminate is passed on, since the sender may know only this process. An interrupt
-/// from the terminal reaches the command without help. Unlike in etcdctl, the command is terminated
-/// if the lock is lost, since others may hold it then.
+/// SIGTERM is forwarded, since the sender may know only this process. SIGINT from the terminal
+/// reaches the command directly. Unlike etcdctl, kvctl terminates the command if the lock is lost,
+/// since another process may hold it by then.
 async fn run_command(
     command: &[OsString],
     own: &RangeResponse,
     session: &mut Session,
-    signals: &mut EndSignals,
+    signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
     let revision = own.header.as_ref().map_or(0, |header| header.revision);
     let key = own.kvs.first().map(|kv| String::from_utf8_lossy(&kv.key).into_owned());
@@ -94,25 +94,25 @@ async fn run_command(
     }
 }
 
-/// Terminates the command, and kills it if it does not end.
+/// Sends SIGTERM, then SIGKILL if the command does not exit in time.
 async fn end(child: &mut Child) {
     terminate(child);
     tokio::select! {
         _ = child.wait() => {}
-        // An error means that it has ended just now.
-        () = sleep(END_TIME) => { let _ = child.kill().await; }
+        // An error means that the command has just exited.
+        () = sleep(KILL_TIMEOUT) => { let _ = child.kill().await; }
     }
 }
 
 fn terminate(child: &Child) {
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(id) = id {
-        // An error means that it has ended just now.
+        // An error means that the command has just exited.
         let _ = kill_process(id, Signal::TERM);
     }
 }
 
 fn expired() -> Failure {
     Failure::new(Exit::Error, "session expired")
-        .with_hint("no server has renewed the lease in time: others may hold the lock now")
+        .with_hint("the lease was not renewed in time: another process may hold the lock now")
 }

@@ -1,4 +1,4 @@
-//! `alarm`, `compaction`, `defrag` and `move-leader`: the maintenance of a cluster.
+//! `alarm`, `compaction`, `defrag` and `move-leader`: cluster maintenance.
 
 use std::ffi::OsString;
 
@@ -15,14 +15,14 @@ use crate::args::{AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, Globals, 
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::{format_duration, parse_int};
-use crate::print::{LeaderMove, Response};
+use crate::print::{LeaderTransfer, Response};
 use crate::settings::Settings;
 use crate::terminal;
 
 /// Lists the alarms, or clears them all.
 ///
 /// # Errors
-/// There are arguments, or the server rejects.
+/// There are arguments, or the request failed.
 pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure> {
     let (words, name, kind) = match &args.command {
         None => return print_help(&["alarm"], &[]),
@@ -35,21 +35,22 @@ pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure
     if kind == RequestKind::Write {
         settings.output.reject_table()?;
     }
-    let answer = run_request(&settings, &settings.endpoints, kind, async |connection| match kind {
-        RequestKind::Read => request(&connection, AlarmAction::Get, None).await,
-        _ => disarm(&connection).await,
-    })
-    .await?;
-    print_response(&Response::Alarms(answer), settings.output)
+    let response =
+        run_request(&settings, &settings.endpoints, kind, async |connection| match kind {
+            RequestKind::Read => request(&connection, AlarmAction::Get, None).await,
+            _ => disarm(&connection).await,
+        })
+        .await?;
+    print_response(&Response::Alarms(response), settings.output)
 }
 
-/// Clears all alarms, one after the other. The result has no header, as in etcd's client.
+/// Clears all alarms one by one. As in etcd's client, the result has no header.
 async fn disarm(connection: &Connection) -> Result<AlarmResponse, Failure> {
     let raised = request(connection, AlarmAction::Get, None).await?.alarms;
     let mut cleared = AlarmResponse::default();
     for alarm in raised {
-        let answer = request(connection, AlarmAction::Deactivate, Some(alarm)).await?;
-        cleared.alarms.extend(answer.alarms);
+        let response = request(connection, AlarmAction::Deactivate, Some(alarm)).await?;
+        cleared.alarms.extend(response.alarms);
     }
     Ok(cleared)
 }
@@ -74,7 +75,7 @@ fn reject_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
 /// Compacts the history, and prints the revision.
 ///
 /// # Errors
-/// The revision is missing or no number, or the server rejects it.
+/// The revision is missing or not a number, or the server rejects it.
 pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("compaction command needs 1 argument"));
@@ -90,17 +91,17 @@ pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<
     terminal::print(format!("compacted revision {revision}\n").as_bytes())
 }
 
-/// Defragments one endpoint after the other, so that not all are busy with it at the same time.
+/// Defragments the endpoints one at a time, so that they are not all busy at once.
 ///
 /// # Errors
-/// An endpoint failed, or exceeded the timeout. After a timeout, it continues.
+/// An endpoint failed or timed out. After a timeout, the server keeps defragmenting.
 pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Failure> {
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let mut failed = false;
     for endpoint in endpoint::endpoints(&settings).await? {
         let began = Instant::now();
-        let asked = std::slice::from_ref(&endpoint);
-        let done = run_request(&settings, asked, RequestKind::Maintenance, async |connection| {
+        let target = std::slice::from_ref(&endpoint);
+        let done = run_request(&settings, target, RequestKind::Maintenance, async |connection| {
             Ok(connection.maintenance().defragment(DefragmentRequest {}).await?)
         })
         .await;
@@ -120,10 +121,10 @@ pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Fail
     if failed { Err(Failure::reported()) } else { Ok(()) }
 }
 
-/// Transfers the leadership to another member.
+/// Transfers leadership to another member.
 ///
 /// # Errors
-/// The id is malformed, no endpoint is the leader, or the leader rejects.
+/// The ID is malformed, no endpoint is the leader, or the leader rejects the transfer.
 pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
@@ -141,8 +142,8 @@ pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result
                 return Ok(None);
             }
             let request = MoveLeaderRequest { target_id: to };
-            let answer = client.move_leader(request).await?.into_inner();
-            Ok(Some(LeaderMove { from, to, protobuf: answer.encode_to_vec() }))
+            let response = client.move_leader(request).await?.into_inner();
+            Ok(Some(LeaderTransfer { from, to, protobuf: response.encode_to_vec() }))
         });
         if let Some(moved) = moved.await? {
             return print_response(&Response::Moved(moved), settings.output);
@@ -150,7 +151,7 @@ pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result
     }
     let endpoints = settings.endpoints.join(" ");
     Err(bad_arguments(&format!("no leader endpoint given at [{endpoints}]"))
-        .with_hint("only the leader hands over: name all members with --endpoints"))
+        .with_hint("only the leader can transfer leadership: list all members in --endpoints"))
 }
 
 #[cfg(test)]
@@ -161,18 +162,18 @@ mod tests {
     #[test]
     fn arguments_are_rejected_with_etcdctls_message() {
         assert_eq!(reject_arguments(&[], "list"), Ok(()));
-        let failure = reject_arguments(&["x".into()], "disarm").expect_err("it takes none");
+        let failure = reject_arguments(&["x".into()], "disarm").expect_err("unexpected argument");
         assert_eq!(failure.message(), "alarm disarm command accepts no arguments");
     }
 
     #[test]
-    fn alarms_are_printed_as_by_etcdctl_with_hexadecimal_ids() {
+    fn alarms_are_printed_like_etcdctl_with_hexadecimal_ids() {
         let raised = [(0x7a, 1), (8, 2), (9, 5)];
         let alarms = raised.map(|(member_id, alarm)| AlarmMember { member_id, alarm }).to_vec();
-        let answer = Response::Alarms(AlarmResponse { header: None, alarms });
+        let response = Response::Alarms(AlarmResponse { header: None, alarms });
         let render = |format| {
             let output = Output { format, hex: false, value_only: false };
-            answer.render(output).map(|text| String::from_utf8(text).expect("it is text"))
+            response.render(output).map(|text| String::from_utf8(text).expect("output is UTF-8"))
         };
         let lines = "memberID:7a alarm:NOSPACE\nmemberID:8 alarm:CORRUPT\nmemberID:9 alarm:5\n";
         assert_eq!(render(Format::Simple).as_deref(), Ok(lines));

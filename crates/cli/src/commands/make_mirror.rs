@@ -1,12 +1,12 @@
 //! `make-mirror`: copies all keys to another cluster, and then every change.
 //!
-//! The copy begins with all keys as of one revision. Then each later revision becomes one
-//! transaction at the destination. Both clusters may be unreachable for a while: the copy continues
-//! where it stopped. If the source has compacted the changes that are missing, all keys are copied
-//! again, and those that were deleted meanwhile are deleted at the destination. For that, the names
-//! of all copied keys are kept in memory.
+//! The mirror first copies all keys at one revision. Each later revision then becomes one
+//! transaction at the destination. If either cluster is temporarily unreachable, the mirror resumes
+//! where it stopped. If the source has compacted the missing changes, all keys are copied again,
+//! and keys deleted in the meantime are deleted at the destination. This requires keeping all
+//! copied keys (without values) in memory.
 //!
-//! The user at the destination needs the permission to read the keys too; see [`Destination`].
+//! The destination user also needs read permission on the keys; see [`Destination`].
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -32,22 +32,22 @@ use crate::request::{compare, get_prefix, prefix_end, range_start, txn_op};
 use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
 use crate::terminal;
 
-/// The most keys that are read at once.
+/// The number of keys per page.
 const PAGE_KEYS: i64 = 1000;
 
-/// A transaction with more bytes is split. Servers take 1.5 MiB by default.
+/// Larger transactions are split. Servers accept 1.5 MiB by default.
 const TXN_BYTES: usize = 1_500_000;
 
-/// The bytes that each operation needs besides its key and value, at most.
+/// An upper bound on an operation's size in bytes, excluding its key and value.
 const OPERATION_BYTES: usize = 32;
 
 /// The interval at which the number of copied changes is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Copies until an error occurs or a signal comes.
+/// Copies until an error occurs or a signal arrives.
 ///
 /// # Errors
-/// The arguments are wrong, or one of the clusters rejects a request.
+/// The arguments are invalid, or either cluster rejects a request.
 pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("make-mirror takes one destination argument"));
@@ -103,11 +103,11 @@ pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure
     }
 }
 
-/// Prints the number of copied changes at an interval.
+/// Periodically prints the number of copied changes.
 async fn report(total: &Cell<u64>) -> Result<(), Failure> {
     let mut ticks = interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The first tick comes immediately.
+    // The first tick completes immediately.
     ticks.tick().await;
     loop {
         ticks.tick().await;
@@ -128,9 +128,9 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    /// Copies everything, or only the changes from a revision on.
+    /// Copies everything, or only the changes starting at `revision`.
     async fn run(&mut self, revision: i64) -> Result<(), Failure> {
-        // As in etcdctl, the first revision means everything.
+        // As in etcdctl, revision 1 means everything.
         if revision > 1 {
             self.follow(revision).await?;
             return Err(Failure::new(Exit::Error, COMPACTED)
@@ -145,15 +145,15 @@ impl Mirror<'_> {
         }
     }
 
-    /// Copies all keys as of one revision, which it returns. Deletes the keys that were copied
-    /// earlier and do not exist any more.
+    /// Copies all keys at one revision, and returns that revision. Deletes previously copied keys
+    /// that no longer exist.
     async fn copy_all(&mut self) -> Result<i64, Failure> {
         let mut copied_before = std::mem::take(&mut self.copied);
         let revision = loop {
             match self.copy_pages().await {
                 // The history was compacted during the copy.
                 Err(failure) if failure.message() == COMPACTED => {
-                    // The next copy begins with an empty transaction: a key may occur only once.
+                    // A key may occur only once per transaction, so the next pass starts a new one.
                     self.destination.flush().await?;
                     copied_before.extend(self.copied.drain());
                 }
@@ -170,7 +170,7 @@ impl Mirror<'_> {
     async fn copy_pages(&mut self) -> Result<i64, Failure> {
         let mut request = RangeRequest { limit: PAGE_KEYS, ..get_prefix(&self.prefix) };
         loop {
-            let page = self.reader.request_until_answered(RequestKind::Read, async |connection| {
+            let page = self.reader.request_with_failover(RequestKind::Read, async |connection| {
                 Ok(connection.kv().range(request.clone()).await?.into_inner())
             });
             let page = page.await?;
@@ -191,7 +191,7 @@ impl Mirror<'_> {
         Ok(request.revision)
     }
 
-    /// Copies the changes from a revision on. Returns when the next ones were compacted.
+    /// Copies the changes starting at `revision`. Returns when the next ones have been compacted.
     async fn follow(&mut self, revision: i64) -> Result<(), Failure> {
         let request = WatchCreateRequest {
             key: range_start(&self.prefix),
@@ -212,7 +212,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// Copies some changes, with one transaction for each revision.
+    /// Copies a batch of events, with one transaction per revision.
     async fn copy_changes(&mut self, response: WatchResponse) -> Result<(), Failure> {
         let mut revision = 0;
         for event in response.events {
@@ -238,29 +238,29 @@ impl Mirror<'_> {
         self.destination.put(key, kv.value).await
     }
 
-    /// The key at the destination.
+    /// Maps a source key to its destination key.
     fn renamed(&self, key: &[u8]) -> Bytes {
         let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
         [&self.new_prefix[..], rest].concat().into()
     }
 }
 
-/// The cluster that gets the copy, and the next transaction for it.
+/// The destination cluster, and its pending transaction.
 ///
-/// If no answer comes, a transaction is sent again. The first one may still be committed much
-/// later, and would bring old values back. So each transaction compares one key:
+/// A transaction that gets no response is retried. The first attempt could still commit much later
+/// and restore old values, so each transaction is fenced by a comparison on one key:
 ///
-/// 1. It is committed only if the key has not changed since the last answer.
-/// 2. Before it is sent again, the key is written with the value that it has. This changes its
-///    revision, so no earlier transaction can be committed any more.
+/// 1. It commits only if the key has not changed since the last response.
+/// 2. Before a retry, the key is rewritten with its current value. This changes its revision, so
+///    earlier attempts can no longer commit.
 ///
-/// If the destination has no keys, the comparison is that there are none. This is weaker: a late
-/// transaction can be committed if all keys were deleted meanwhile.
+/// If the destination has no keys, the comparison checks that there are none. This is weaker: a
+/// late transaction can commit if all keys were deleted in the meantime.
 struct Destination<'a> {
     servers: Servers,
-    /// The range of the keys: the first one and the end.
+    /// The start and end of the mirrored range.
     range: [Bytes; 2],
-    /// The key that is compared, and the revision of its last change; `None` for no keys.
+    /// The compared key and its mod revision; `None` if there are no keys.
     compared: Option<(Bytes, i64)>,
     max_operations: usize,
     operations: Vec<RequestOp>,
@@ -304,7 +304,7 @@ impl Destination<'_> {
             return Ok(());
         }
         if self.compared.is_none() {
-            self.renew_comparison().await?;
+            self.fence().await?;
         }
         let operations = std::mem::take(&mut self.operations);
         self.bytes = 0;
@@ -317,7 +317,7 @@ impl Destination<'_> {
                 Ok(response) if response.succeeded => break response,
                 Err(failure) if failure.retry == Retry::Never => return Err(failure),
                 // The outcome is unknown, or another client has changed the key.
-                _ => self.renew_comparison().await?,
+                _ => self.fence().await?,
             }
         };
         if let Some(key) = self.last_put.take() {
@@ -341,8 +341,8 @@ impl Destination<'_> {
         TxnRequest { compare: vec![guard], success, failure: Vec::new() }
     }
 
-    /// Makes sure that no earlier transaction can be committed, and chooses the key to compare.
-    async fn renew_comparison(&mut self) -> Result<(), Failure> {
+    /// Fences off earlier transactions, and picks the key to compare.
+    async fn fence(&mut self) -> Result<(), Failure> {
         if let Some((key, _)) = &self.compared {
             let touch = PutRequest {
                 key: key.clone(),
@@ -352,7 +352,7 @@ impl Destination<'_> {
             };
             let txn = self.guarded(vec![txn_op(Request::RequestPut(touch))]);
             self.servers
-                .request_until_answered(RequestKind::Repeatable, async |connection| {
+                .request_with_failover(RequestKind::Idempotent, async |connection| {
                     Ok(connection.kv().txn(txn.clone()).await?.into_inner())
                 })
                 .await?;
@@ -360,7 +360,7 @@ impl Destination<'_> {
         let [key, range_end] = self.range.clone();
         let any_key =
             RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
-        let found = self.servers.request_until_answered(RequestKind::Read, async |connection| {
+        let found = self.servers.request_with_failover(RequestKind::Read, async |connection| {
             Ok(connection.kv().range(any_key.clone()).await?.into_inner())
         });
         let found = found.await?;

@@ -21,7 +21,7 @@ use crate::settings::Settings;
 /// Lists the members, or changes them.
 ///
 /// # Errors
-/// The arguments are wrong, or the server rejects.
+/// The arguments are invalid, or the request failed.
 pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
     let change = match args.command {
         None => return print_help(&["member"], &[]),
@@ -40,11 +40,11 @@ pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
         Some(MemberCommand::Promote { words }) => Change::Promote(only_id(&words)?),
     };
     let settings = Settings::resolve(globals)?;
-    // A change is not made if its response could not be printed.
+    // Fail before making a change whose response cannot be printed.
     settings.output.require_format_for_change()?;
     let changed =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            change.clone().make(ClusterClient::new(connection)).await
+            change.clone().send(ClusterClient::new(connection)).await
         })
         .await?;
     print_response(&Response::Changed(changed), settings.output)
@@ -64,7 +64,7 @@ async fn run_list(globals: &Globals, consistency: &str) -> Result<(), Failure> {
 /// Lists the members.
 ///
 /// # Errors
-/// The server rejects.
+/// The request failed.
 pub async fn list(
     connection: Connection,
     linearizable: bool,
@@ -73,7 +73,7 @@ pub async fn list(
     Ok(client.member_list(MemberListRequest { linearizable }).await?.into_inner())
 }
 
-/// A change of the members.
+/// A membership change.
 #[derive(Clone)]
 enum Change {
     Add { name: String, peer_urls: String, learner: bool },
@@ -93,40 +93,40 @@ impl Change {
     }
 
     /// Sends the request.
-    async fn make(self, mut client: ClusterClient<Connection>) -> Result<MemberChange, Failure> {
+    async fn send(self, mut client: ClusterClient<Connection>) -> Result<MemberChange, Failure> {
         match self {
             Change::Add { name, peer_urls, learner } => {
                 // The generated name of the field `peerURLs`.
                 let peer_ur_ls = parse_urls(&peer_urls)?;
                 let request = MemberAddRequest { peer_ur_ls, is_learner: learner };
-                let answer = client.member_add(request).await.map_err(failed)?.into_inner();
-                let protobuf = answer.encode_to_vec();
-                let MemberAddResponse { header, member, members } = answer;
+                let response = client.member_add(request).await.map_err(failed)?.into_inner();
+                let protobuf = response.encode_to_vec();
+                let MemberAddResponse { header, member, members } = response;
                 let id = member.as_ref().map_or(0, |member| member.id);
                 let action = MemberAction::Added { name, peer_urls };
                 Ok(MemberChange { id, action, header, member, members, protobuf })
             }
             Change::Remove(id) => {
                 let request = MemberRemoveRequest { id };
-                let answer = client.member_remove(request).await.map_err(failed)?.into_inner();
-                let protobuf = answer.encode_to_vec();
-                let MemberRemoveResponse { header, members } = answer;
+                let response = client.member_remove(request).await.map_err(failed)?.into_inner();
+                let protobuf = response.encode_to_vec();
+                let MemberRemoveResponse { header, members } = response;
                 let action = MemberAction::Removed;
                 Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
             Change::Update { id, peer_urls } => {
                 let request = MemberUpdateRequest { id, peer_ur_ls: parse_urls(&peer_urls)? };
-                let answer = client.member_update(request).await.map_err(failed)?.into_inner();
-                let protobuf = answer.encode_to_vec();
-                let MemberUpdateResponse { header, members } = answer;
+                let response = client.member_update(request).await.map_err(failed)?.into_inner();
+                let protobuf = response.encode_to_vec();
+                let MemberUpdateResponse { header, members } = response;
                 let action = MemberAction::Updated;
                 Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
             Change::Promote(id) => {
                 let request = MemberPromoteRequest { id };
-                let answer = client.member_promote(request).await.map_err(failed)?.into_inner();
-                let protobuf = answer.encode_to_vec();
-                let MemberPromoteResponse { header, members } = answer;
+                let response = client.member_promote(request).await.map_err(failed)?.into_inner();
+                let protobuf = response.encode_to_vec();
+                let MemberPromoteResponse { header, members } = response;
                 let action = MemberAction::Promoted;
                 Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
@@ -162,7 +162,7 @@ fn parse_urls(urls: &str) -> Result<Vec<String>, Failure> {
     urls.map(|url| check_url(url).map(|()| url.to_owned())).collect()
 }
 
-/// Checks a member's URL as etcd's own client does. The server checks the rest.
+/// Validates a member's URL as etcd's client does. The server checks the rest.
 fn check_url(url: &str) -> Result<(), Failure> {
     let url = url.trim();
     let wrong = |why: &str| Err(Failure::new(Exit::Error, format!("{why}: {url}")));
@@ -195,25 +195,25 @@ fn hint(code: Code, message: &str) -> Option<&'static str> {
     let message = message.strip_prefix("etcdserver: ").unwrap_or(message);
     Some(match message {
         "unhealthy cluster" => {
-            "too few members are in touch with the leader: start or remove those that are away"
+            "too few members are connected to the leader: start or remove the unreachable ones"
         }
         "re-configuration failed due to not enough started members" => {
-            "a member that was added has not been started yet: start it, or remove it, first"
+            "an added member has not started yet: start or remove it first"
         }
         "the only member with a vote cannot be removed" => {
-            "add another one first, or promote a learner; to end the cluster, stop the node"
+            "add another voter or promote a learner first; to shut down the cluster, stop the node"
         }
         "can only promote a learner member which is in sync with leader" => {
             "the learner has not caught up yet: try again later"
         }
         "too many learner members in cluster" => {
-            "promote or remove the learner that is there, or raise --max-learners of the nodes"
+            "promote or remove the existing learner, or raise --max-learners on the nodes"
         }
         "request timed out" => {
-            "the change may have been made: look at `kvctl member list` before asking again"
+            "the change may have been made: check `kvctl member list` before retrying"
         }
         _ if code == Code::Unavailable => {
-            "the change may have been made: look at `kvctl member list` before asking again"
+            "the change may have been made: check `kvctl member list` before retrying"
         }
         _ => return None,
     })
@@ -237,7 +237,7 @@ mod tests {
             let failure = Change::add(&words(given), urls.to_owned(), false).err().expect(why);
             assert_eq!(failure.message(), why);
         }
-        let failure = only_id(&words(&["xyz"])).expect_err("no number");
+        let failure = only_id(&words(&["xyz"])).expect_err("malformed ID");
         assert_eq!(
             failure.message(),
             "bad member ID arg (strconv.ParseUint: parsing \"xyz\": invalid syntax), \
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_checked_as_by_etcds_client() {
+    fn urls_are_validated_as_in_etcds_client() {
         for url in ["http://a:1", " https://a:1 ", "unix://a", "http://[::1]:1"] {
             assert_eq!(check_url(url), Ok(()), "{url}");
         }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_may_have_been_made_says_so() {
+    fn an_indeterminate_change_has_a_hint() {
         let unsure = failed(Status::unavailable("etcdserver: request timed out"));
         assert_eq!(unsure.message(), "etcdserver: request timed out");
         assert!(unsure.hint.is_some_and(|hint| hint.contains("may have been made")));

@@ -1,7 +1,7 @@
-//! The commands. Each checks its arguments, sends its request, and prints the response.
+//! The commands. Each validates its arguments, sends its request, and prints the response.
 //!
-//! Arguments are checked before the settings and before any request, as in etcdctl, so that the
-//! first error is the same.
+//! As in etcdctl, arguments are validated before the settings and before any request, so that both
+//! tools report the same error first.
 
 mod auth;
 mod check;
@@ -40,7 +40,7 @@ use crate::{terminal, usage};
 /// Runs a command.
 ///
 /// # Errors
-/// The errors of the command.
+/// The command failed.
 pub fn run(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -119,10 +119,9 @@ fn run_completion(args: &CompletionArgs) -> Result<(), Failure> {
     terminal::print(&script)
 }
 
-const COMPLETION_HINT: &str = "name one shell: bash, zsh, fish or powershell";
+const COMPLETION_HINT: &str = "pass one shell: bash, zsh, fish or powershell";
 
-/// Prints the help of the command at `path`. Used if it needs a subcommand, and none or an
-/// `unknown` one is given.
+/// Prints the help of the command at `path`, when its subcommand is missing or `unknown`.
 fn print_help(path: &[&str], unknown: &[OsString]) -> Result<(), Failure> {
     if let Some(word) = unknown.first() {
         let command = path.join(" ");
@@ -135,7 +134,7 @@ fn print_help(path: &[&str], unknown: &[OsString]) -> Result<(), Failure> {
     command.build();
     let mut found = &mut command;
     for name in path {
-        found = found.find_subcommand_mut(name).expect("the path consists of existing commands");
+        found = found.find_subcommand_mut(name).expect("subcommand path is valid");
     }
     terminal::print(found.render_long_help().to_string().as_bytes())
 }
@@ -148,8 +147,7 @@ fn bad_arguments(message: &str) -> Failure {
     Failure::new(Exit::BadArguments, message)
 }
 
-/// Whether the flag `--consistency` asks for a serializable read: one that a server answers without
-/// a quorum.
+/// Whether `--consistency` selects a serializable read, which a server serves without a quorum.
 fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "l" => Ok(false),
@@ -162,7 +160,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Parses the id of a member, which is in hexadecimal.
+/// Parses a hexadecimal member ID.
 fn member_id(word: &OsStr) -> Result<u64, String> {
     parse_uint(&word.to_string_lossy(), 16)
 }

@@ -1,5 +1,4 @@
-//! The commands of the user that `watch` and `lock` run, and the signals that end `lock` and
-//! `elect`.
+//! Child processes run by `watch` and `lock`, and the signals that stop `lock` and `elect`.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,10 +11,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::{Exit, Failure};
 use crate::go::quote;
 
-/// Starts a command. It has no standard input, as in etcdctl.
+/// Spawns a command. As in etcdctl, it gets no stdin.
 ///
 /// # Errors
-/// It cannot be started. The text is Go's.
+/// The command could not be started. The message matches Go's.
 pub fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, String> {
     let program = words.first().ok_or("exec: no command")?;
     let mut command = Command::new(program);
@@ -34,10 +33,10 @@ pub fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, 
     })
 }
 
-/// Checks how a command has ended.
+/// Checks a command's exit status.
 ///
 /// # Errors
-/// It was not successful. The text and the exit code are etcdctl's.
+/// The command failed. The message and exit code match etcdctl's.
 pub fn check(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
@@ -54,7 +53,7 @@ pub fn check(status: ExitStatus) -> Result<(), Failure> {
     }
 }
 
-/// Go's names of the signals that usually end a command.
+/// Go's names for the signals that commonly kill a command.
 const SIGNALS: [(i32, &str); 7] = [
     (1, "hangup"),
     (2, "interrupt"),
@@ -65,24 +64,24 @@ const SIGNALS: [(i32, &str); 7] = [
     (15, "terminated"),
 ];
 
-/// The signals that ask this process to end. While this value exists, they do not end it.
-pub struct EndSignals {
+/// Handlers for SIGINT and SIGTERM, which then no longer kill the process.
+pub struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl EndSignals {
-    /// Begins to receive the signals.
+impl ShutdownSignals {
+    /// Installs the handlers.
     ///
     /// # Errors
-    /// The system rejects it.
-    pub fn receive() -> Result<EndSignals, Failure> {
+    /// The operating system rejects a handler.
+    pub fn receive() -> Result<ShutdownSignals, Failure> {
         let receive = |kind| {
             signal(kind).map_err(|error| {
-                Failure::new(Exit::Error, format!("signals cannot be received: {error}"))
+                Failure::new(Exit::Error, format!("cannot install a signal handler: {error}"))
             })
         };
-        Ok(EndSignals {
+        Ok(ShutdownSignals {
             interrupt: receive(SignalKind::interrupt())?,
             terminate: receive(SignalKind::terminate())?,
         })
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_command_is_described_as_by_go() {
+    fn exit_statuses_are_described_as_in_go() {
         assert_eq!(check(ExitStatus::from_raw(0)), Ok(()));
         for (raw, message, code) in
             [(3 << 8, "exit status 3", 3), (9, "signal: killed", 255), (64, "signal: 64", 255)]

@@ -18,7 +18,7 @@ const MISSING_ARGUMENT: &str = "put command needs 1 argument and input from stdi
 /// Puts a key, and prints the response.
 ///
 /// # Errors
-/// The arguments are wrong, or the request failed.
+/// The arguments are invalid, or the request failed.
 pub async fn run(globals: &Globals, args: &PutArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals);
     // Errors in the arguments are reported before errors in the settings.
@@ -28,17 +28,17 @@ pub async fn run(globals: &Globals, args: &PutArgs) -> Result<(), Failure> {
     let settings = settings?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            // Only the key and the value can make the message too long.
+            // Only the key and the value can push the message over the limit.
             let (key, value) = (request.key.clone(), request.value.clone());
-            connection.check_length(&PutRequest { key, value, ..Default::default() })?;
+            connection.check_size(&PutRequest { key, value, ..Default::default() })?;
             Ok(connection.kv().put(request.clone()).await?.into_inner())
         })
         .await?;
     print_response(&Response::Put(response), settings.output)
 }
 
-/// Creates the request. If the value is not among the arguments, it is read from `input`. At most
-/// `limit` bytes are accepted, so that endless input does not fill the memory.
+/// Builds the request. A value that is not among the arguments is read from `input`, up to `limit`
+/// bytes, so that endless input cannot exhaust memory.
 ///
 /// # Errors
 /// The key or the value is missing, there are too many arguments, the value is longer than the
@@ -64,10 +64,10 @@ fn read_value(input: &mut impl Read, limit: usize) -> Result<Vec<u8>, Failure> {
     let max_read = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
     match input.take(max_read).read_to_end(&mut value) {
         Ok(0) => Err(bad_arguments(MISSING_ARGUMENT)),
-        Ok(read) if read > limit => Err(Failure::too_long(format_args!("over {limit}"), limit)),
+        Ok(read) if read > limit => Err(Failure::too_large(format_args!("over {limit}"), limit)),
         Ok(_) => Ok(value),
         Err(error) => Err(bad_arguments(MISSING_ARGUMENT)
-            .with_hint(format_args!("standard input cannot be read: {error}"))),
+            .with_hint(format_args!("cannot read standard input: {error}"))),
     }
 }
 
@@ -86,12 +86,12 @@ mod tests {
     fn a_value_from_input_has_a_limit() {
         assert_eq!(put(&mut Cursor::new(b"abc"), 3), Ok(b"abc".to_vec()));
         let mut input = Cursor::new(vec![b'a'; 100]);
-        let failure = put(&mut input, 3).expect_err("it is too long");
+        let failure = put(&mut input, 3).expect_err("value over the limit");
         assert_eq!(
             failure.message(),
             "rpc error: code = ResourceExhausted desc = trying to send message larger than max (over 3 vs. 3)"
         );
         assert_eq!(input.position(), 4, "reading stops one byte after the limit");
-        assert!(put(&mut repeat(0), 1024).is_err(), "input without an end");
+        assert!(put(&mut repeat(0), 1024).is_err(), "endless input");
     }
 }

@@ -1,10 +1,10 @@
-//! The queue of the processes that want a lock or the leadership. It consists of keys, which are
-//! named as by etcd's Go package `concurrency`. So `kvctl`, `etcdctl` and programs with that
-//! package exclude each other.
+//! The queue of processes waiting for a lock or for leadership. Its keys are named as in etcd's Go
+//! package `concurrency`, so `kvctl`, `etcdctl` and applications using that package exclude each
+//! other.
 //!
-//! Each contender grants itself a lease, and puts a key with that lease below the name of the lock.
-//! The contender with the lowest create revision holds the lock. The next one waits until the key
-//! before its own is deleted: by the owner, or because its lease has expired.
+//! Each contender obtains a lease and puts a key with that lease under the lock's name. The
+//! contender with the lowest create revision holds the lock. Each of the others waits until its
+//! predecessor's key is deleted, by its owner or by lease expiry.
 //!
 //! ```text
 //!   backup/694d…c01   created at 12   holds the lock
@@ -36,7 +36,7 @@ pub struct Contender {
     settings: Settings,
     servers: Servers,
     lease: i64,
-    /// The beginning of all keys in the queue.
+    /// The prefix of all keys in the queue.
     prefix: Vec<u8>,
     /// The key of this contender.
     key: Bytes,
@@ -48,7 +48,7 @@ pub struct Contender {
 pub struct Session(KeepAlive);
 
 impl Session {
-    /// Renews the lease. Returns when it is lost.
+    /// Keeps the lease alive. Returns when the lease is lost.
     pub async fn until_lost(&mut self) {
         loop {
             match self.0.renew().await {
@@ -63,11 +63,11 @@ impl Session {
 }
 
 impl Contender {
-    /// Enters the queue with a value. The key is deleted `ttl` seconds after the last renewal of
-    /// the session.
+    /// Joins the queue with a value. The key is deleted `ttl` seconds after the session's last
+    /// renewal.
     ///
     /// # Errors
-    /// The server rejects, or none responds.
+    /// A request was rejected, or no server responded.
     pub async fn enter(
         settings: &Settings,
         name: &[u8],
@@ -75,14 +75,14 @@ impl Contender {
         ttl: i64,
     ) -> Result<(Contender, Session), Failure> {
         let mut servers = Servers::new(settings, &settings.endpoints)?;
-        // A lease whose response is lost expires by itself.
-        let granted = servers.request(RequestKind::Repeatable, async |connection| {
+        // If the response is lost, the orphaned lease simply expires.
+        let granted = servers.request(RequestKind::Idempotent, async |connection| {
             let requested = Instant::now();
             let granted = connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
             Ok((requested, granted.into_inner()))
         });
         let (requested, granted) = granted.await?;
-        let session = KeepAlive::of_new_lease(settings, granted.id, requested, granted.ttl)?;
+        let session = KeepAlive::for_new_lease(settings, granted.id, requested, granted.ttl)?;
         let prefix = [name, b"/"].concat();
         let key = [prefix.as_slice(), format!("{:x}", granted.id).as_bytes()].concat().into();
         let settings = settings.clone();
@@ -92,7 +92,7 @@ impl Contender {
         Ok((contender, Session(session)))
     }
 
-    /// Creates the key. If the response was lost, a repetition finds the key.
+    /// Creates the key. If the response is lost, the retry finds the existing key.
     async fn put(&mut self, value: &[u8]) -> Result<(), Failure> {
         let (key, value) = (self.key.clone(), Bytes::copy_from_slice(value));
         let put = PutRequest { key: key.clone(), value, lease: self.lease, ..Default::default() };
@@ -101,7 +101,7 @@ impl Contender {
             success: vec![txn_op(Request::RequestPut(put))],
             failure: vec![txn_op(Request::RequestRange(self.get_own_key()))],
         };
-        let done = self.servers.request(RequestKind::Repeatable, async |connection| {
+        let done = self.servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         });
         let done = done.await?;
@@ -116,10 +116,10 @@ impl Contender {
         Ok(())
     }
 
-    /// Waits until this contender is the first one. Returns its key as the server has it.
+    /// Waits until this contender is first in the queue. Returns its key as stored on the server.
     ///
     /// # Errors
-    /// The server rejects, or the key does not exist any more.
+    /// A request was rejected, or the key no longer exists.
     pub async fn until_first(&mut self) -> Result<RangeResponse, Failure> {
         loop {
             let predecessor = RangeRequest {
@@ -149,7 +149,7 @@ impl Contender {
 
     async fn get(&mut self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         self.servers
-            .request_until_answered(RequestKind::Read, async |connection| {
+            .request_with_failover(RequestKind::Read, async |connection| {
                 Ok(connection.kv().range(request.clone()).await?.into_inner())
             })
             .await
@@ -180,26 +180,26 @@ impl Contender {
     /// No server responds. The key is deleted when the lease expires.
     pub async fn leave(mut self) -> Result<(), Failure> {
         let request = LeaseRevokeRequest { id: self.lease };
-        let revoked = self.servers.request(RequestKind::Repeatable, async |connection| {
+        let revoked = self.servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.lease().lease_revoke(request).await?)
         });
         match revoked.await {
-            // A lost response was repeated, or the lease has expired.
+            // An earlier attempt succeeded but its response was lost, or the lease expired.
             Err(failure) if failure.message() == "etcdserver: requested lease not found" => Ok(()),
             Err(failure) => {
-                Err(failure.with_hint("the place in the queue is free when its lease expires"))
+                Err(failure.with_hint("the key will leave the queue when its lease expires"))
             }
             Ok(_) => Ok(()),
         }
     }
 }
 
-/// The failure of a contender whose lease has expired before it was the first.
+/// The failure for a contender whose lease expired while it was waiting.
 pub fn lost() -> Failure {
     Failure::new(Exit::Error, "mutex: session is expired")
 }
 
-/// The failure of a contender that a signal has ended before it was the first.
+/// The failure for a contender that a signal interrupted while it was waiting.
 pub fn interrupted() -> Failure {
     Failure::new(Exit::Error, "context canceled")
 }

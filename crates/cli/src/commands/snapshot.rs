@@ -1,4 +1,4 @@
-//! `snapshot save`: stores a backup of one member in a file.
+//! `snapshot save`: saves a backup of one member to a file.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,10 +17,10 @@ use crate::failure::{Exit, Failure};
 use crate::settings::Settings;
 use crate::terminal;
 
-/// Saves a snapshot. The file gets its name only when it is complete, checked and synced.
+/// Saves a snapshot. The file gets its final name only after it is complete, verified and synced.
 ///
 /// # Errors
-/// There is not exactly one file and one endpoint, the server rejects, or the transfer fails.
+/// There is not exactly one file and one endpoint, or the request or the transfer failed.
 pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<(), Failure> {
     let words = match command {
         None => return print_help(&["snapshot"], &[]),
@@ -37,7 +37,7 @@ pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<
         return Err(Failure::new(Exit::Interrupted, why));
     }
     let path = Path::new(word);
-    // As in etcdctl, the transfer has a time limit only if the flag is given.
+    // As in etcdctl, the transfer has a timeout only if the flag is given.
     let saved = match globals.command_timeout {
         Some(limit) => timeout(limit, save(&settings, path)).await,
         None => Ok(save(&settings, path).await),
@@ -51,7 +51,7 @@ pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<
     terminal::print(text.as_bytes())
 }
 
-/// An error, not the help: a script that calls `snapshot restore` must not go on.
+/// Fails instead of printing help: a script that calls `snapshot restore` must not continue.
 fn unknown_subcommand(words: &[OsString]) -> Failure {
     let word = words.first().map(|word| word.to_string_lossy()).unwrap_or_default();
     bad_arguments(&format!("snapshot has no subcommand {word}")).with_hint(
@@ -59,20 +59,21 @@ fn unknown_subcommand(words: &[OsString]) -> Failure {
     )
 }
 
-/// Writes the snapshot to a temporary file, and renames that. Returns the server's version.
+/// Writes the snapshot to a temporary file and renames it. Returns the server's version.
 async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| {
         Failure::new(Exit::Error, format!("could not write {}: {error}", path.display()))
     };
     let directory =
         path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
-    // It has a random name, since another save to the same path may run. Only the owner may read it.
+    // The name is random, since another save to the same path may be running. Only the owner can
+    // read the file.
     let mut file = NamedTempFile::with_suffix_in(".part", directory).map_err(failed)?;
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
-    // The last bytes so far are not hashed yet, since the stream ends with the hash.
+    // The stream ends with its hash, so the trailing bytes are held back from hashing.
     let (mut hash, mut end, mut version) = (Context::new(&SHA256), Vec::new(), String::new());
     while let Some(chunk) = chunks.message().await? {
         file.write_all(&chunk.blob).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! `txn`: executes a transaction, which is a script on standard input.
+//! `txn`: executes a transaction, read as a script from stdin.
 //!
 //! The script has three parts. Each ends with an empty line.
 //!
@@ -13,11 +13,10 @@
 //! ```
 //!
 //! A condition is `target("key") op "value"`. Targets are `ver` or `version`, `c` or `create`, `m`
-//! or `mod`, `val` or `value`, and `lease` (its id in hexadecimal). Operators are `=`, `!=`, `<`
-//! and `>`.
+//! or `mod`, `val` or `value`, and `lease` (a hexadecimal ID). Operators are `=`, `!=`, `<` and
+//! `>`.
 //!
-//! A request is split into words as in a shell. Its flags are those of the commands `put`, `get`
-//! and `del`.
+//! A request is split into words as in a shell, and takes the flags of `put`, `get` or `del`.
 
 use std::ffi::OsString;
 use std::io::{BufRead, Read};
@@ -38,14 +37,14 @@ use crate::request::{compare, txn_op};
 use crate::settings::Settings;
 use crate::terminal;
 
-/// The text of a script may be this many times longer than the longest request, because of escapes
-/// like `\x00` and flags. The limit prevents that endless input fills the memory.
+/// A script may be this many times larger than the request size limit, to allow for flags and
+/// escapes like `\x00`. The cap keeps endless input from exhausting memory.
 const MAX_TEXT_FACTOR: u64 = 8;
 
 /// Reads the transaction from standard input, commits it, and prints the response.
 ///
 /// # Errors
-/// There are arguments, the script is malformed, or the server rejects.
+/// There are arguments, the script is malformed, or the request failed.
 pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
     if !args.words.is_empty() {
         return Err(bad_arguments("txn command does not accept argument"));
@@ -58,21 +57,21 @@ pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
     let max_text_bytes = u64::try_from(limit).unwrap_or(u64::MAX).saturating_mul(MAX_TEXT_FACTOR);
     let mut input = std::io::stdin().lock().take(max_text_bytes);
     let read = read_script(&mut input, announce);
-    // The script was cut off at the limit, so its other errors mean nothing.
+    // The script was truncated at the limit, so any parse error is meaningless.
     if input.limit() == 0 {
-        return Err(Failure::too_long(format_args!("over {limit}"), limit));
+        return Err(Failure::too_large(format_args!("over {limit}"), limit));
     }
     let txn = read?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            connection.check_length(&txn)?;
+            connection.check_size(&txn)?;
             Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         })
         .await?;
     print_response(&Response::Txn(response), settings.output)
 }
 
-/// The commands that a request in a script may begin with. A prefix of the name is enough.
+/// The operations allowed in a script. Any prefix of a name is accepted.
 const OPERATIONS: [&str; 3] = ["put", "get", "del"];
 
 /// Reads a whole script. `announce` is called with the heading of each part before it is read, for
@@ -155,7 +154,7 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
 /// Parses a condition.
 ///
 /// # Errors
-/// It is malformed. The message shows the part that could be parsed.
+/// The condition is malformed. The message shows the part that could be parsed.
 fn parse_compare(line: &str) -> Result<Compare, Failure> {
     let malformed = |tail: String| {
         Failure::new(Exit::InvalidInput, format!("malformed comparison: {line}{tail}"))
@@ -261,7 +260,7 @@ pub(super) fn split_words(line: &str) -> Result<Vec<OsString>, Failure> {
     Ok(words)
 }
 
-/// The length of the quoted word at the beginning, including the quotes.
+/// The length of the quoted word at the start of `text`, including the quotes.
 fn double_quoted(text: &str) -> Option<usize> {
     let mut escaped = false;
     for (at, character) in text.char_indices().skip(1) {
@@ -278,7 +277,7 @@ fn double_quoted(text: &str) -> Option<usize> {
 fn unescape(word: &str) -> Result<Vec<u8>, Failure> {
     unquote(word).map(|(bytes, _)| bytes).ok_or_else(|| {
         Failure::new(Exit::InvalidInput, "invalid syntax").with_hint(format_args!(
-            "{word} has an unknown escape: known are \\n \\t \\\" \\\\ \\xFF \\u00FF and the like"
+            "{word} has an unknown escape: valid ones include \\n \\t \\\" \\\\ \\xFF \\u00FF"
         ))
     })
 }
@@ -307,7 +306,7 @@ mod tests {
             headings.push(heading.to_owned());
             Ok(())
         })
-        .expect("the script is empty and whole");
+        .expect("parse empty script");
         assert_eq!(
             headings,
             ["compares:", "success requests (get, put, del):", "failure requests (get, put, del):"]
@@ -327,7 +326,7 @@ mod tests {
             ),
             ("get a --order up", "bad sort order up", Exit::BadFeature),
         ] {
-            let failure = operation(line).expect_err("the line is malformed");
+            let failure = operation(line).expect_err("malformed line is rejected");
             assert_eq!((failure.message(), failure.exit), (message, exit));
         }
     }
@@ -341,7 +340,7 @@ mod tests {
     }
 
     fn message(line: &str) -> String {
-        parse_compare(line).expect_err("the line is malformed").message().to_owned()
+        parse_compare(line).expect_err("malformed line is rejected").message().to_owned()
     }
 
     #[test]
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_conditions_show_the_parsed_part() {
+    fn condition_errors_show_the_parsed_part() {
         assert_eq!(
             message("mod(\"a\")= \"0\""),
             "malformed comparison: mod(\"a\")= \"0\"; got mod(\"a\")  \"\""
@@ -390,7 +389,7 @@ mod tests {
     }
 
     fn words(line: &str) -> Vec<Vec<u8>> {
-        let words = split_words(line).expect("the line is well formed");
+        let words = split_words(line).expect("split line");
         words.into_iter().map(OsString::into_vec).collect()
     }
 

@@ -1,7 +1,7 @@
 //! `watch`: prints changes as they happen, and runs a command for each.
 //!
-//! With `--interactive`, the lines of standard input say what to watch. All watches run at the same
-//! time until the input ends.
+//! With `--interactive`, each line of stdin starts a watch. All watches run concurrently until the
+//! input ends.
 
 use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
@@ -25,12 +25,12 @@ use crate::request::{prefix_end, range_start};
 use crate::settings::{Settings, watch_variable};
 use crate::{terminal, usage};
 
-const BAD_NUMBER: &str = "bad number of arguments";
+const BAD_ARGUMENT_COUNT: &str = "bad number of arguments";
 
 /// Prints changes until the server or a signal ends the watch.
 ///
 /// # Errors
-/// The arguments are wrong, the server has ended the watch, or a command has failed.
+/// The arguments are invalid, the server canceled the watch, or a command failed.
 pub async fn run(globals: &Globals, args: &WatchArgs) -> Result<(), Failure> {
     let range = Variables::read()?;
     if args.interactive {
@@ -43,13 +43,13 @@ pub async fn run(globals: &Globals, args: &WatchArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
     let watcher = request.watcher(&settings)?;
-    // Only `--interactive` can request the progress, so nothing is sent on this channel.
+    // Only `--interactive` can request progress, so nothing is sent on this channel.
     let (_progress, requests) = mpsc::channel(1);
     print(watcher, &request.command, &settings, requests).await?;
     Err(Failure::new(Exit::Interrupted, "watch is canceled by the server"))
 }
 
-/// The key and the end of the range from the environment, which replace the arguments.
+/// The key and range end from the environment, used in place of the arguments.
 struct Variables(Vec<OsString>);
 
 impl Variables {
@@ -67,7 +67,7 @@ impl Variables {
 /// What to watch, and what to do with the changes.
 #[derive(Debug)]
 struct Request {
-    /// The key, and the end of the range if it is one.
+    /// The key, and optionally the range end.
     words: Vec<OsString>,
     /// The command to run for each change. Empty if there is none.
     command: Vec<OsString>,
@@ -89,16 +89,16 @@ impl Request {
     ) -> Result<Request, Failure> {
         if args.command.is_empty() && ends_with_separator {
             return Err(bad_arguments(&format!(
-                "{BAD_NUMBER} (found separator --, but no commands)"
+                "{BAD_ARGUMENT_COUNT} (found separator --, but no commands)"
             )));
         }
         let words = match (args.words.as_slice(), range.0.as_slice()) {
-            ([], []) => return Err(bad_arguments(BAD_NUMBER)),
+            ([], []) => return Err(bad_arguments(BAD_ARGUMENT_COUNT)),
             (words, []) => words,
             ([], range) => range,
             _ => {
                 return Err(bad_arguments(&format!(
-                    "{BAD_NUMBER} (found conflicting environment key)"
+                    "{BAD_ARGUMENT_COUNT} (found conflicting environment key)"
                 )));
             }
         };
@@ -125,7 +125,7 @@ impl Request {
             [key] => (bytes(key), Bytes::new()),
             [key, end] => (bytes(key), bytes(end)),
             // etcdctl would watch only the first key then.
-            _ => return Err(bad_arguments(BAD_NUMBER)),
+            _ => return Err(bad_arguments(BAD_ARGUMENT_COUNT)),
         };
         let request = WatchCreateRequest {
             key,
@@ -139,11 +139,11 @@ impl Request {
     }
 }
 
-/// Prints changes until the server ends the watch. Asks the server for its progress when `requests`
-/// has a message.
+/// Prints changes until the server cancels the watch. Each message on `requests` triggers a
+/// progress request.
 ///
 /// # Errors
-/// The connection cannot be made with these settings, or a command has failed.
+/// No connection is possible with these settings, or a command failed.
 async fn print(
     mut watcher: Watcher,
     command: &[OsString],
@@ -170,7 +170,7 @@ async fn print(
             print_cancellation(cancel_reason(&response));
             if response.compact_revision > 0 {
                 terminal::print_note(format_args!(
-                    "the changes before revision {} were compacted: read the keys, and watch from there",
+                    "the changes before revision {} were compacted: read the keys again, and watch from that read's revision",
                     response.compact_revision
                 ));
             }
@@ -197,7 +197,7 @@ fn print_cancellation(reason: &str) {
 /// Runs the user's command for one change.
 ///
 /// # Errors
-/// It cannot be started, or has failed.
+/// The command could not be started, or failed.
 async fn run_command(command: &[OsString], revision: i64, event: &Event) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
     let variables = [
@@ -220,8 +220,8 @@ async fn run_command(command: &[OsString], revision: i64, event: &Event) -> Resu
     })
 }
 
-/// Lines of standard input that wait to be handled.
-const WAITING_LINES: usize = 16;
+/// The capacity of the queue of input lines.
+const LINE_QUEUE_CAPACITY: usize = 16;
 
 /// Starts a watch for each line of standard input.
 ///
@@ -234,7 +234,7 @@ async fn run_interactive(settings: &Settings, range: &Variables) -> Result<(), F
     loop {
         let line = tokio::select! {
             Some(ended) = watches.join_next() => match ended {
-                // The other watches continue when the server has ended one.
+                // One canceled watch does not stop the others.
                 Ok(Ok(())) => continue,
                 Ok(Err(failure)) => return Err(failure),
                 Err(error) => return Err(Failure::new(Exit::Error, error)),
@@ -272,7 +272,7 @@ async fn run_interactive(settings: &Settings, range: &Variables) -> Result<(), F
             Some("progress") => {
                 progress.retain(|watch| !watch.is_closed());
                 for watch in &progress {
-                    // If the last request still waits, its answer is enough.
+                    // If a request is already queued, its response is enough.
                     let _ = watch.try_send(());
                 }
             }
@@ -291,9 +291,9 @@ fn parse_line(words: &[OsString], range: &Variables) -> Result<Request, Failure>
     Request::new(&args, range, ends_with_separator)
 }
 
-/// Reads standard input on its own thread, since reading blocks. The thread ends with the process.
+/// Reads stdin on a dedicated thread, since reads block. The thread lives until the process exits.
 fn read_lines() -> mpsc::Receiver<Result<String, String>> {
-    let (sender, lines) = mpsc::channel(WAITING_LINES);
+    let (sender, lines) = mpsc::channel(LINE_QUEUE_CAPACITY);
     thread::spawn(move || {
         for line in std::io::stdin().lock().lines() {
             let line = line.map_err(|error| error.to_string());
@@ -311,19 +311,19 @@ mod tests {
     use super::*;
 
     fn request(line: &str, range: &[&str]) -> Result<Request, Failure> {
-        let words = split_words(line).expect("the line is well formed");
+        let words = split_words(line).expect("split line");
         parse_line(&words, &Variables(range.iter().map(Into::into).collect()))
     }
 
     fn message(line: &str, range: &[&str]) -> String {
-        let settings = Settings::resolve(&Globals::default()).expect("the defaults");
+        let settings = Settings::resolve(&Globals::default()).expect("resolve default settings");
         let watcher = request(line, range).and_then(|request| request.watcher(&settings));
-        watcher.err().expect("the line is malformed").message().to_owned()
+        watcher.err().expect("malformed line is rejected").message().to_owned()
     }
 
     #[test]
     fn the_words_before_the_separator_are_the_range() {
-        let found = request("watch a --rev 3 b -- echo a b --rev", &[]).expect("it is well formed");
+        let found = request("watch a --rev 3 b -- echo a b --rev", &[]).expect("parse watch line");
         assert_eq!(found.words, ["a", "b"]);
         assert_eq!(found.command, ["echo", "a", "b", "--rev"]);
         assert_eq!(found.revision, 3);
@@ -331,13 +331,13 @@ mod tests {
 
     #[test]
     fn the_environment_replaces_the_arguments() {
-        let found = request("watch -- echo", &["a", "b"]).expect("it is well formed");
+        let found = request("watch -- echo", &["a", "b"]).expect("parse watch line");
         assert_eq!((found.words.len(), found.command.len()), (2, 1));
-        assert_eq!(request("watch", &["a"]).expect("it is well formed").words, ["a"]);
+        assert_eq!(request("watch", &["a"]).expect("parse watch line").words, ["a"]);
     }
 
     #[test]
-    fn errors_are_those_of_etcdctl() {
+    fn errors_are_those_expected() {
         for (line, range, error) in [
             ("watch", &[][..], "bad number of arguments"),
             ("watch --rev 1", &[], "bad number of arguments"),

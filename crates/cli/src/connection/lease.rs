@@ -1,9 +1,9 @@
 //! Renews a lease until it is lost.
 //!
-//! A renewal is sent when a third of the time to live has passed. If a server does not answer, the
-//! others are asked. The lease counts as lost when none has answered within the time to live, which
-//! is measured from before the last successful renewal was sent. So this process knows about the
-//! loss before the cluster gives the lease's keys to others.
+//! A renewal is sent after a third of the TTL. If a server does not respond, the others are tried.
+//! The lease is considered lost when no renewal succeeds within the TTL, measured from before the
+//! last successful renewal was sent. This process therefore learns of the loss before the cluster
+//! releases the lease's keys.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use super::{Servers, request_stream};
 use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
 
-/// A lease is renewed after its time to live divided by this number.
+/// A lease is renewed after this fraction (1/n) of its TTL.
 const RENEWAL_DIVISOR: u32 = 3;
 
-/// The renewal of one lease.
+/// Keeps one lease alive.
 pub struct KeepAlive {
     servers: Servers,
     id: i64,
@@ -27,13 +27,13 @@ pub struct KeepAlive {
     expires: Option<Instant>,
     /// When to renew the lease.
     due: Instant,
-    /// The time for one attempt to renew it.
+    /// The timeout of one renewal attempt.
     attempt_timeout: Duration,
     stream: Option<(mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>)>,
 }
 
 impl KeepAlive {
-    /// Prepares the renewal of a lease whose remaining time is not known.
+    /// Prepares to renew a lease whose remaining TTL is unknown.
     ///
     /// # Errors
     /// An endpoint is malformed.
@@ -48,11 +48,11 @@ impl KeepAlive {
         })
     }
 
-    /// Prepares the renewal of a lease that was requested at `requested` and has `ttl` seconds.
+    /// Prepares to renew a lease that was requested at `requested` with a TTL of `ttl` seconds.
     ///
     /// # Errors
     /// An endpoint is malformed.
-    pub fn of_new_lease(
+    pub fn for_new_lease(
         settings: &Settings,
         id: i64,
         requested: Instant,
@@ -63,47 +63,47 @@ impl KeepAlive {
         Ok(renewal)
     }
 
-    /// Waits until a renewal is due, and renews the lease. `None` if the lease does not exist any
-    /// more, or may have expired because no server has answered.
+    /// Waits until a renewal is due, and renews the lease. Returns `None` if the lease no longer
+    /// exists, or may have expired because no server responded.
     ///
     /// # Errors
-    /// The servers reject the renewal, or none answers the first one within the command timeout.
+    /// The renewal was rejected, or the first one got no response within the command timeout.
     pub async fn renew(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         sleep_until(self.due).await;
         match self.expires {
             Some(expires) => {
-                timeout_at(expires, self.renew_somewhere(None)).await.unwrap_or(Ok(None))
+                timeout_at(expires, self.renew_with_failover(None)).await.unwrap_or(Ok(None))
             }
-            None => self.renew_somewhere(Some(Instant::now() + self.attempt_timeout)).await,
+            None => self.renew_with_failover(Some(Instant::now() + self.attempt_timeout)).await,
         }
     }
 
-    /// Asks one server after the other. After `give_up`, a failure is returned.
-    async fn renew_somewhere(
+    /// Tries the servers in turn. Stops retrying at `give_up`.
+    async fn renew_with_failover(
         &mut self,
         give_up: Option<Instant>,
     ) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         loop {
-            match self.ask().await {
+            match self.renew_once().await {
                 outcome if give_up.is_some_and(|time| Instant::now() >= time) => return outcome,
                 Err(failure)
                     if failure.retry != Retry::Never
                         || self.servers.needs_login(failure.message()) =>
                 {
-                    self.servers.wait(&failure).await
+                    self.servers.back_off(&failure).await
                 }
                 outcome => return outcome,
             }
         }
     }
 
-    /// Renews the lease at one server. `None` if the lease does not exist.
-    async fn ask(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
+    /// Renews the lease on one server. Returns `None` if the lease does not exist.
+    async fn renew_once(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         let sent = Instant::now();
         let deadline = sent + self.attempt_timeout;
         let request = LeaseKeepAliveRequest { id: self.id };
-        // The stream is put back after the response. So if this future is dropped before, the
-        // response is not taken for that of a later renewal.
+        // Cancel safety: the stream is put back only after the response arrives, so a late response
+        // cannot be mistaken for that of a later renewal.
         let (requests, mut responses) = match self.stream.take() {
             Some((requests, responses)) => {
                 requests.send(request).await.map_err(|_| ended())?;
@@ -127,8 +127,8 @@ impl KeepAlive {
         Ok(Some(response))
     }
 
-    /// Sets when to renew the lease, and when it expires. The server counts the `ttl` seconds from
-    /// a moment after `sent`.
+    /// Schedules the next renewal and the expiry. The server starts counting `ttl` some time after
+    /// `sent`.
     fn schedule(&mut self, sent: Instant, ttl: i64) {
         let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
         self.expires = Some(sent + ttl);
@@ -137,8 +137,8 @@ impl KeepAlive {
     }
 }
 
-/// The failure if a server closes the stream.
+/// The failure for a stream that the server closed.
 fn ended() -> Failure {
-    let failure = Failure::new(Exit::Error, "the server has ended the renewal of leases");
+    let failure = Failure::new(Exit::Error, "the server closed the keep-alive stream");
     Failure { retry: Retry::All, ..failure }
 }

@@ -1,13 +1,12 @@
 //! Connections to servers.
 //!
-//! A command has one deadline for everything. Until then it looks for a server among the endpoints
-//! ([`Servers`]) and sends its request. If the connection breaks or the server is not available, a
-//! read is retried on the next server. A write is retried only if it was certainly not executed
-//! ([`ConnectionError`](crate::failure::ConnectionError)), since it must not be executed twice.
+//! A single deadline covers a whole command: finding a server among the endpoints ([`Servers`]) and
+//! sending the request. If the connection breaks or the server is unavailable, a read is retried on
+//! the next server. A write must not execute twice, so it is retried only if it certainly did not
+//! execute ([`ConnectionError`](crate::failure::ConnectionError)).
 //!
-//! Some commands run until they are stopped. They continue on another server when one fails: a
-//! [`watch`] after the last revision that it has returned, the renewal of a [`lease`] while that
-//! may still exist.
+//! Long-running commands fail over to another server: a [`watch`] resumes after the last revision
+//! it delivered, and a [`lease`] keep-alive continues for as long as the lease may be alive.
 
 pub mod lease;
 mod target;
@@ -39,23 +38,23 @@ use crate::failure::{Exit, Failure, Retry};
 use crate::settings::Settings;
 use crate::terminal;
 
-/// The pause before a request is retried.
+/// The backoff before a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
-/// The pause before a command that runs until it is stopped tries again.
+/// The backoff before a long-running command reconnects.
 const LONG_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The error of a server without users when a client logs in.
+/// The response to a login when authentication is disabled.
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
-/// The errors of a server for a token that has ended, or for a missing one.
+/// The errors for an expired or missing token.
 const LOGIN_ERRORS: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
 ];
 
-/// How often a request is repeated with a new token. Each change of users outdates a JWT.
+/// How many times a request is retried with a new token. Every change to users invalidates a JWT.
 const MAX_LOGINS: usize = 10;
 
 /// The capacity of a stream's queue of unsent requests.
@@ -67,13 +66,13 @@ pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>
 /// The kind of a request, which decides whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// It changes nothing, so it can always be retried.
+    /// Changes nothing, so it can always be retried.
     Read,
-    /// It changes something, and must not be executed twice.
+    /// Changes state, and must not execute twice.
     Write,
-    /// It changes something, but repeating it does no harm.
-    Repeatable,
-    /// It takes long, and the server continues it without the client. Repeating it does no harm.
+    /// Changes state, but is safe to repeat.
+    Idempotent,
+    /// Slow, safe to repeat, and continues on the server after the client disconnects.
     Maintenance,
 }
 
@@ -91,7 +90,7 @@ impl Connection {
     /// Wraps an open channel, and logs in.
     ///
     /// # Errors
-    /// The login failed. The request was not sent yet.
+    /// The login failed. The command's request has not been sent.
     async fn new(
         settings: &Settings,
         channel: Channel,
@@ -136,14 +135,14 @@ impl Connection {
         MaintenanceClient::new(self.clone())
     }
 
-    /// Rejects a request that is too long, before it is sent.
+    /// Rejects an oversized request before it is sent.
     ///
     /// # Errors
-    /// It is too long.
-    pub fn check_length(&self, request: &impl Message) -> Result<(), Failure> {
+    /// The request exceeds `--max-request-bytes`.
+    pub fn check_size(&self, request: &impl Message) -> Result<(), Failure> {
         let size = request.encoded_len();
         if size > self.max_request_bytes {
-            return Err(Failure::too_long(size, self.max_request_bytes));
+            return Err(Failure::too_large(size, self.max_request_bytes));
         }
         Ok(())
     }
@@ -174,15 +173,15 @@ fn request_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
     (sender, ReceiverStream::new(receiver))
 }
 
-/// The token for a new connection, if one is needed.
+/// Obtains the token for a new connection, if one is needed.
 async fn log_in(settings: &Settings, connection: Connection) -> Result<Option<String>, Failure> {
     let user = settings.user.clone().filter(|(_, password)| !password.is_empty());
     let (Some((name, password)), None) = (user, &settings.token) else {
         return Ok(settings.token.clone());
     };
     match AuthClient::new(connection).authenticate(AuthenticateRequest { name, password }).await {
-        Ok(answer) => Ok(Some(answer.into_inner().token)),
-        // If the server has no users, the command continues without a login, as in etcdctl.
+        Ok(response) => Ok(Some(response.into_inner().token)),
+        // As in etcdctl, continue unauthenticated if authentication is disabled.
         Err(status) if status.message() == NO_AUTH => Ok(None),
         Err(status) => Err(status.into()),
     }
@@ -191,20 +190,20 @@ async fn log_in(settings: &Settings, connection: Connection) -> Result<Option<St
 /// Runs one request. See [`Servers::request`].
 ///
 /// # Errors
-/// Errors of the connection and of the request, and the deadline.
+/// The connection or the request failed, or the deadline passed.
 pub async fn run_request<T>(
     settings: &Settings,
     endpoints: &[String],
     kind: RequestKind,
-    ask: impl AsyncFn(Connection) -> Result<T, Failure>,
+    send: impl AsyncFn(Connection) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    Servers::new(settings, endpoints)?.request(kind, ask).await
+    Servers::new(settings, endpoints)?.request(kind, send).await
 }
 
-/// Reads a page of an endpoint's HTTP interface, within the command timeout.
+/// Fetches a page from an endpoint over HTTP, within the command timeout.
 ///
 /// # Errors
-/// Why it cannot be read, as text.
+/// A description of the failure.
 pub async fn fetch_page(settings: &Settings, endpoint: &str, path: &str) -> Result<String, String> {
     let target = Target::new(endpoint, settings).map_err(|failure| failure.message().to_owned())?;
     let page = timeout(settings.command_timeout, target.fetch_page(path)).await;
@@ -219,31 +218,28 @@ fn with_last_error(failure: Failure, last: &Option<String>) -> Failure {
     }
 }
 
-/// The failure for a request without a response before the deadline.
+/// The failure for a request that got no response before the deadline.
 fn timed_out(server: &str, kind: RequestKind) -> Failure {
     let outcome = match kind {
-        RequestKind::Read | RequestKind::Repeatable => "",
-        RequestKind::Write => {
-            "; whether the write was done is not known, read before you repeat it"
-        }
+        RequestKind::Read | RequestKind::Idempotent => "",
+        RequestKind::Write => "; the write may have been applied, so read before retrying",
         RequestKind::Maintenance => {
             return Failure::deadline().with_hint(format_args!(
                 "{server} continues the operation, and still accepts reads and writes; set a \
-                 longer --command-timeout to wait until it is finished"
+                 longer --command-timeout to back_off for it to finish"
             ));
         }
     };
     Failure::deadline().with_hint(format_args!(
-        "{server} took the request and did not answer in time{outcome}. `kvctl endpoint status` \
-         shows whether there is a leader, --command-timeout gives more time"
+        "{server} accepted the request but did not respond in time{outcome}. `kvctl endpoint status` \
+         shows whether there is a leader; --command-timeout allows more time"
     ))
 }
 
 /// Adds a hint if a write may have been executed.
 fn with_outcome_hint(failure: Failure, kind: RequestKind) -> Failure {
     if failure.hint.is_none() && failure.retry == Retry::Reads && kind == RequestKind::Write {
-        return failure
-            .with_hint("whether the write was done is not known: read before you repeat it");
+        return failure.with_hint("the write may have been applied: read before retrying");
     }
     failure
 }
@@ -251,31 +247,31 @@ fn with_outcome_hint(failure: Failure, kind: RequestKind) -> Failure {
 /// The delay before the next endpoint is tried in parallel.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(50);
 
-/// The pause before a failed endpoint is tried again.
-const DIAL_PAUSE: Duration = Duration::from_millis(100);
+/// The backoff before a failed endpoint is dialed again.
+const DIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The servers of a command.
+/// The servers that a command can use.
 ///
-/// The endpoints are tried in their order. If one fails, the next one is tried immediately. If one
-/// is slow, the next one is tried in parallel after a short delay (as in RFC 8305 for the addresses
-/// of one host), so a hanging server costs only a fraction of a second. A failed endpoint is tried
-/// again after a pause, so that a server that is just starting is found.
+/// Endpoints are tried in order. If one fails, the next is tried immediately. If one is slow, the
+/// next is tried in parallel after a short delay (like Happy Eyeballs, RFC 8305), so a hung server
+/// costs only a fraction of a second. A failed endpoint is retried after a backoff, in case its
+/// server is still starting.
 ///
-/// An open connection is used for all requests until one fails.
+/// An open connection is reused until a request fails.
 pub struct Servers {
     settings: Settings,
-    /// Whether requests fail at a server that has lost its leader.
+    /// Whether a server that has lost its leader should fail requests.
     require_leader: bool,
     targets: Vec<Target>,
     /// The last error of each target.
-    problems: Vec<Option<String>>,
+    errors: Vec<Option<String>>,
     /// The index of the target that is tried first.
     first: usize,
-    /// The index of the target that was connected last.
+    /// The index of the most recently connected target.
     current: usize,
     /// The connection to the current target, while it is open.
     open: Option<Connection>,
-    /// Whether the user was told that no server responds.
+    /// Whether the current outage has been reported to the user.
     is_reported: bool,
 }
 
@@ -289,12 +285,12 @@ impl Servers {
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         if targets.is_empty() {
             return Err(Failure::new(Exit::BadConnection, "etcdclient: no available endpoints")
-                .with_hint("name the servers with --endpoints"));
+                .with_hint("list the servers with --endpoints"));
         }
         Ok(Servers {
             settings: settings.clone(),
             require_leader: false,
-            problems: vec![None; targets.len()],
+            errors: vec![None; targets.len()],
             targets,
             first: 0,
             current: 0,
@@ -303,8 +299,8 @@ impl Servers {
         })
     }
 
-    /// As [`Servers::new`], for streams that stay open. A server that loses its leader ends them,
-    /// so that they can continue on another one.
+    /// Like [`Servers::new`], for long-lived streams. A server that loses its leader closes them,
+    /// so that they can fail over.
     ///
     /// # Errors
     /// As for [`Servers::new`].
@@ -313,20 +309,19 @@ impl Servers {
         Ok(Servers { require_leader: true, ..servers })
     }
 
-    /// Runs a request within the command timeout. Retries it on other servers if its kind allows
-    /// that.
+    /// Runs a request within the command timeout, retrying on other servers if `kind` allows it.
     ///
     /// # Errors
-    /// Errors of the connection and of the request, and the deadline.
+    /// The connection or the request failed, or the deadline passed.
     pub async fn request<T>(
         &mut self,
         kind: RequestKind,
-        ask: impl AsyncFn(Connection) -> Result<T, Failure>,
+        send: impl AsyncFn(Connection) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         // The closure's type is erased, so that the retry loop is compiled once, not per request.
         let response = Cell::new(None);
         let attempt = |connection| -> BoxFuture<'_> {
-            let (response, sent) = (&response, ask(connection));
+            let (response, sent) = (&response, send(connection));
             Box::pin(async move { sent.await.map(|value| response.set(Some(value))) })
         };
         let retried: BoxFuture<'_> = Box::pin(self.retry(kind, &attempt));
@@ -358,9 +353,9 @@ impl Servers {
                 Err(failure) if failure.retry != Retry::Never => failure,
                 outcome => return outcome,
             };
-            self.leave();
-            let can_repeat = failure.retry == Retry::All || kind != RequestKind::Write;
-            if !can_repeat || Instant::now() >= deadline {
+            self.disconnect();
+            let can_retry = failure.retry == Retry::All || kind != RequestKind::Write;
+            if !can_retry || Instant::now() >= deadline {
                 return Err(with_outcome_hint(failure, kind));
             }
             last = Some(format!("{}: {}", self.name(), failure.message()));
@@ -368,19 +363,18 @@ impl Servers {
         }
     }
 
-    /// Runs a request, and repeats it until a server responds, however long that takes. The request
-    /// must be harmless if it is executed twice.
+    /// Retries a request indefinitely, until a server responds. The request must be idempotent.
     ///
     /// # Errors
-    /// Errors that another server would return too.
-    pub async fn request_until_answered<T>(
+    /// The request failed with an error that is not retryable.
+    pub async fn request_with_failover<T>(
         &mut self,
         kind: RequestKind,
-        ask: impl AsyncFn(Connection) -> Result<T, Failure>,
+        send: impl AsyncFn(Connection) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         loop {
-            match self.request(kind, &ask).await {
-                Err(failure) if failure.retry != Retry::Never => self.wait(&failure).await,
+            match self.request(kind, &send).await {
+                Err(failure) if failure.retry != Retry::Never => self.back_off(&failure).await,
                 outcome => {
                     self.is_reported = false;
                     return outcome;
@@ -392,42 +386,42 @@ impl Servers {
     /// Returns the open connection, or connects to the first server that responds and logs in.
     ///
     /// # Errors
-    /// None responds before the deadline, or the login has failed.
+    /// No server responded before the deadline, or the login failed.
     pub async fn connect(&mut self, deadline: Instant) -> Result<Connection, Failure> {
         if let Some(connection) = &self.open {
             return Ok(connection.clone());
         }
-        let (number, channel) = self.dial(deadline).await?;
-        self.current = number;
+        let (index, channel) = self.dial(deadline).await?;
+        self.current = index;
         let login = Connection::new(&self.settings, channel, self.require_leader);
         let login = timeout_at(deadline, login).await;
         let connection = login.map_err(|_| {
             Failure::deadline().with_hint(format_args!(
-                "{} did not answer the login in time. A login needs a leader; its page /readyz \
-                 and its log show whether there is one",
+                "{} did not respond to the login in time. A login needs a leader; the server's /readyz \
+                 and log show whether there is one",
                 self.name()
             ))
         })??;
         Ok(self.open.insert(connection).clone())
     }
 
-    /// Whether a new connection, with a new login, may help.
+    /// Whether reconnecting and logging in again may fix the error.
     fn needs_login(&self, error: &str) -> bool {
         self.settings.user.is_some() && LOGIN_ERRORS.iter().any(|known| error.ends_with(known))
     }
 
-    /// Closes the connection. The next one is to another server if possible.
-    fn leave(&mut self) {
+    /// Drops the connection. The next one goes to another server if possible.
+    fn disconnect(&mut self) {
         self.open = None;
         self.first = (self.current + 1) % self.targets.len();
     }
 
-    /// Leaves the server after a failure, tells the user once, and pauses.
-    async fn wait(&mut self, failure: &Failure) {
-        self.leave();
+    /// Disconnects after a failure, reports the outage once, and backs off.
+    async fn back_off(&mut self, failure: &Failure) {
+        self.disconnect();
         if !self.is_reported {
             self.is_reported = true;
-            // The hint says why there is no answer in time.
+            // For a timeout, only the hint gives the cause.
             let is_timeout = failure.message == Failure::deadline().message;
             let hint = failure.hint.as_deref().filter(|_| is_timeout);
             let reason = hint.unwrap_or(failure.message());
@@ -436,34 +430,34 @@ impl Servers {
         sleep(LONG_RETRY_BACKOFF).await;
     }
 
-    /// Opens a channel to the first server that responds. Returns its number.
+    /// Opens a channel to the first server that responds, and returns it with that server's index.
     ///
     /// # Errors
-    /// None responds before the deadline.
+    /// No server responded before the deadline.
     async fn dial(&mut self, deadline: Instant) -> Result<(usize, Channel), Failure> {
         let mut attempts = JoinSet::new();
         let all = self.targets.len();
         let mut waiting: VecDeque<usize> =
-            (0..all).map(|number| (self.first + number) % all).collect();
+            (0..all).map(|index| (self.first + index) % all).collect();
         loop {
-            if let Some(number) = waiting.pop_front() {
-                let target = self.targets[number].clone();
-                attempts.spawn(async move { (number, target.connect().await) });
+            if let Some(index) = waiting.pop_front() {
+                let target = self.targets[index].clone();
+                attempts.spawn(async move { (index, target.connect().await) });
             }
             tokio::select! {
                 biased;
                 Some(attempt) = attempts.join_next() => match attempt {
-                    Ok((number, Ok(channel))) => return Ok((number, channel)),
-                    Ok((number, Err(problem))) => {
-                        self.problems[number] = Some(problem);
-                        let target = self.targets[number].clone();
+                    Ok((index, Ok(channel))) => return Ok((index, channel)),
+                    Ok((index, Err(error))) => {
+                        self.errors[index] = Some(error);
+                        let target = self.targets[index].clone();
                         attempts.spawn(async move {
-                            sleep(DIAL_PAUSE).await;
-                            (number, target.connect().await)
+                            sleep(DIAL_BACKOFF).await;
+                            (index, target.connect().await)
                         });
                     }
                     Err(error) => {
-                        return Err(Failure::new(Exit::Error, format!("dialling failed: {error}")));
+                        return Err(Failure::new(Exit::Error, format!("dialing failed: {error}")));
                     }
                 },
                 () = sleep_until(deadline) => return Err(self.unreachable()),
@@ -472,21 +466,21 @@ impl Servers {
         }
     }
 
-    /// The name of the server that was connected last.
+    /// The name of the most recently connected server.
     fn name(&self) -> &str {
         &self.targets[self.current].name
     }
 
     fn unreachable(&self) -> Failure {
-        let problems = self.targets.iter().zip(&self.problems).map(|(target, problem)| {
-            format!("{} ({})", target.name, problem.as_deref().unwrap_or("it does not answer"))
+        let errors = self.targets.iter().zip(&self.errors).map(|(target, error)| {
+            format!("{} ({})", target.name, error.as_deref().unwrap_or("no response"))
         });
-        let problems: Vec<String> = problems.collect();
-        let problems = problems.join(", ");
-        let advice = match problems.contains("TLS") {
-            true => "see --cacert, --cert and --key (for the destination of a mirror: --dest-…)",
-            false => "is a server running there? --endpoints names others",
+        let errors: Vec<String> = errors.collect();
+        let errors = errors.join(", ");
+        let hint = match errors.contains("TLS") {
+            true => "see --cacert, --cert and --key (--dest-… for a mirror's destination)",
+            false => "check that a server is running, or set --endpoints",
         };
-        Failure::deadline().with_hint(format_args!("no connection to {problems}; {advice}"))
+        Failure::deadline().with_hint(format_args!("no connection to {errors}; {hint}"))
     }
 }

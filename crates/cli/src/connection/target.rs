@@ -1,4 +1,4 @@
-//! One endpoint: its address, and one attempt to connect to it.
+//! Parses and dials a single endpoint.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -16,11 +16,11 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower_service::Service;
 
-use crate::failure::{Exit, Failure, innermost};
+use crate::failure::{Exit, Failure, root_cause};
 use crate::settings::{Settings, TlsFlags};
 
-/// Servers close a silent connection that is pinged more often than every five seconds. etcdctl
-/// has this minimum too: Go's gRPC raises its default of two seconds to ten.
+/// Servers close an idle connection that is pinged more often than every five seconds. etcdctl has
+/// the same minimum: grpc-go raises its default of two seconds to ten.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The default ports of an endpoint.
@@ -34,10 +34,10 @@ enum Address {
     Unix(String),
 }
 
-/// An endpoint that can be connected to.
+/// A parsed endpoint.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The name that the user gave.
+    /// The endpoint as the user wrote it.
     pub name: String,
     endpoint: Endpoint,
     address: Address,
@@ -46,15 +46,15 @@ pub struct Target {
 }
 
 impl Target {
-    /// Parses an endpoint. As in etcdctl, `https` and `unixs` always use TLS, `http` never does, and
-    /// the others use it if a flag asks for it.
+    /// Parses an endpoint. As in etcdctl, `https` and `unixs` always use TLS, `http` never does,
+    /// and other schemes use it if a TLS flag is set.
     ///
     /// # Errors
-    /// It is malformed.
+    /// The endpoint is malformed.
     pub fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
         let (scheme, address) = name.split_once("://").unwrap_or(("", name));
         let malformed = |reason: &str| {
-            Failure::new(Exit::BadArguments, format!("the endpoint {name} is no address: {reason}"))
+            Failure::new(Exit::BadArguments, format!("invalid endpoint {name}: {reason}"))
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
         let tls = match scheme {
@@ -63,7 +63,7 @@ impl Target {
                 TlsFlags { is_required: true, ..TlsFlags::default() }.load()?
             }
             "" | "https" | "unix" | "unixs" => settings.tls.clone(),
-            _ => return Err(malformed("only http, https, unix and unixs are known")),
+            _ => return Err(malformed("the scheme must be http, https, unix or unixs")),
         };
         let is_tls = tls.is_some();
         let target = |endpoint: Endpoint, address| Target {
@@ -77,9 +77,9 @@ impl Target {
         };
         let is_unix = scheme.starts_with("unix");
         let authority = if is_unix { "localhost" } else { address };
-        // With `https`, tonic would do a handshake of its own. The server sees only the origin.
+        // With `https`, tonic would run a second TLS handshake. The server sees only the origin.
         let endpoint = Endpoint::from_shared(format!("http://{authority}"));
-        let mut endpoint = endpoint.map_err(|error| malformed(&innermost(&error)))?;
+        let mut endpoint = endpoint.map_err(|error| malformed(&root_cause(&error)))?;
         if is_tls && let Ok(origin) = format!("https://{authority}").parse() {
             endpoint = endpoint.origin(origin);
         }
@@ -88,42 +88,44 @@ impl Target {
         }
         let uri = endpoint.uri();
         let host = uri.host().filter(|host| !host.is_empty());
-        let host = host.ok_or_else(|| malformed("it has no host"))?;
+        let host = host.ok_or_else(|| malformed("missing host"))?;
         // `port_u16` returns `None` for a malformed port too.
         let rest = uri.authority().map_or("", |authority| authority.as_str());
         let rest = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         let port = match rest.strip_prefix(host).unwrap_or_default() {
             "" if is_tls => HTTPS_PORT,
             "" => HTTP_PORT,
-            _ => uri.port_u16().ok_or_else(|| malformed("its port is no number up to 65535"))?,
+            _ => {
+                uri.port_u16().ok_or_else(|| malformed("the port must be a number up to 65535"))?
+            }
         };
         // Brackets are part of the URL, not of an IPv6 address.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(target(endpoint, Address::Tcp(host, port)))
     }
 
-    /// Connects, and checks the protocol by the first bytes that the server sends.
+    /// Connects, and verifies the protocol from the server's first bytes.
     ///
     /// # Errors
-    /// Why there is no connection, as text.
+    /// A description of the failure.
     pub async fn connect(&self) -> Result<Channel, String> {
         match timeout(self.dial_timeout, self.open()).await {
             Ok(opened) => opened,
-            Err(_) => Err("it does not answer within the dial timeout".to_owned()),
+            Err(_) => Err("no response within the dial timeout".to_owned()),
         }
     }
 
-    /// Reads a page of the server's HTTP interface.
+    /// Fetches a page from the server over HTTP.
     ///
     /// # Errors
-    /// Why it cannot be read, as text.
+    /// A description of the failure.
     pub async fn fetch_page(&self, path: &str) -> Result<String, String> {
         let (socket, host) = self.open_socket().await?;
         let page = match &self.tls {
             Some(tls) => fetch(tls.connect(socket, host, "http/1.1").await, path).await,
             None => fetch(Ok(socket), path).await,
         };
-        page.map_err(|error| innermost(&error))
+        page.map_err(|error| root_cause(&error))
     }
 
     async fn open(&self) -> Result<Channel, String> {
@@ -134,22 +136,22 @@ impl Target {
         self.open_channel(Box::new(stream)).await
     }
 
-    /// Connects. Also returns the host that the server's certificate must have.
+    /// Opens the socket. Also returns the host name that the server's certificate must match.
     async fn open_socket(&self) -> Result<(Socket, &str), String> {
         match &self.address {
             Address::Tcp(host, port) => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await;
                 let stream = stream.map_err(|error| match error.kind() {
                     io::ErrorKind::ConnectionRefused => {
-                        format!("connection refused: nothing listens on port {port}")
+                        format!("connection refused: nothing is listening on port {port}")
                     }
-                    _ => innermost(&error),
+                    _ => root_cause(&error),
                 })?;
-                stream.set_nodelay(true).map_err(|error| innermost(&error))?;
+                stream.set_nodelay(true).map_err(|error| root_cause(&error))?;
                 Ok((Socket::Left(stream), host))
             }
             Address::Unix(path) => {
-                let stream = UnixStream::connect(path).await.map_err(|error| innermost(&error))?;
+                let stream = UnixStream::connect(path).await.map_err(|error| root_cause(&error))?;
                 Ok((Socket::Right(stream), host_of_unix_socket(path)))
             }
         }
@@ -159,17 +161,19 @@ impl Target {
         let (stream, protocol) = DetectingStream::new(stream);
         let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
         let closed = match self.tls {
-            Some(_) => "it closed the TLS connection; perhaps it rejects the client certificate",
-            None => "it took the connection and closed it again",
+            Some(_) => {
+                "the server closed the TLS connection; it may have rejected the client certificate"
+            }
+            None => "the server accepted the connection, then closed it",
         };
         match protocol.await.map_err(|_| closed)? {
-            Ok(Protocol::Http2) => channel.map_err(|error| innermost(&error)),
-            Ok(Protocol::Tls) => Err("it asks for TLS: use https://".to_owned()),
+            Ok(Protocol::Http2) => channel.map_err(|error| root_cause(&error)),
+            Ok(Protocol::Tls) => Err("the server requires TLS: use https://".to_owned()),
             Ok(Protocol::Http1) => {
-                Err("it speaks HTTP/1 only: is this the port for clients?".to_owned())
+                Err("the server speaks only HTTP/1: is this its client port?".to_owned())
             }
             Ok(Protocol::Other) => {
-                Err("it does not speak HTTP/2: is this the port for clients?".to_owned())
+                Err("the server does not speak HTTP/2: is this its client port?".to_owned())
             }
             Err(why) if self.tls.is_some() => Err(format!("TLS failed: {why}")),
             Err(_) => Err(closed.to_owned()),
@@ -177,10 +181,10 @@ impl Target {
     }
 }
 
-/// The longest page in bytes.
+/// The maximum size of a page, in bytes.
 const MAX_PAGE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Sends a request in HTTP/1.0, in which the response ends with the connection.
+/// Sends a GET with HTTP/1.0, so that the response ends when the connection closes.
 async fn fetch(
     stream: io::Result<impl AsyncRead + AsyncWrite + Unpin>,
     path: &str,
@@ -197,8 +201,8 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 
-/// A connector for one open connection. If that breaks, the channel must not open another one,
-/// since it does not know whether the request may be retried.
+/// A connector that yields one already open connection. If it breaks, the channel must not
+/// reconnect, because the channel cannot know whether the request is safe to retry.
 struct SingleConnector(Option<DetectingStream>);
 
 impl Service<Uri> for SingleConnector {
@@ -211,28 +215,28 @@ impl Service<Uri> for SingleConnector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let gone = || io::Error::new(io::ErrorKind::NotConnected, "the connection is gone");
+        let gone = || io::Error::new(io::ErrorKind::NotConnected, "the connection is closed");
         ready(self.0.take().map(TokioIo::new).ok_or_else(gone))
     }
 }
 
-/// The length of a frame's header: three bytes of length, then the type and other fields.
+/// The length of an HTTP/2 frame header: three bytes of length, then the type and other fields.
 const HEADER_BYTES: usize = 9;
 
-/// The offset of the type in a frame's header.
+/// The offset of the type in a frame header.
 const TYPE_OFFSET: usize = 3;
 
 /// The type of a SETTINGS frame.
 const SETTINGS: u8 = 4;
 
-/// The first byte of a TLS message: a handshake or an alert.
+/// The first byte of a TLS record: a handshake or an alert.
 const TLS: [u8; 2] = [0x16, 0x15];
 
 /// The protocol of a server, detected by the first bytes that it sends.
 ///
-/// An open connection proves nothing, since the operating system also accepts connections for a
-/// process that hangs. An HTTP/2 server begins with a SETTINGS frame (RFC 9113, section 3.4). The
-/// first bytes of other servers often show what they are.
+/// A successful connect proves nothing, because the kernel accepts connections even for a hung
+/// process. An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4), and other
+/// servers can often be identified by their first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// HTTP/2.
@@ -248,7 +252,7 @@ pub enum Protocol {
 impl Protocol {
     /// Detects the protocol. `None` if more bytes are needed.
     pub fn of(bytes: &[u8]) -> Option<Protocol> {
-        // This is the text that Go servers send to a client without TLS.
+        // Go servers send this message to a plaintext client.
         let text = String::from_utf8_lossy(bytes);
         match bytes {
             [first, ..] if TLS.contains(first) => Some(Protocol::Tls),
@@ -269,8 +273,8 @@ struct DetectingStream {
 }
 
 impl DetectingStream {
-    /// Wraps a connection. The receiver gets the protocol, or an error if the connection ends
-    /// before.
+    /// Wraps a connection. The receiver gets the protocol, or an error if the connection closes
+    /// first.
     fn new(stream: Box<dyn Io>) -> (DetectingStream, oneshot::Receiver<Result<Protocol, String>>) {
         let (report, protocol) = oneshot::channel();
         (DetectingStream { stream, first_bytes: Vec::new(), report: Some(report) }, protocol)

@@ -1,8 +1,8 @@
 //! A watch that outlives its connection.
 //!
-//! After each response, the watch knows the first revision whose changes it has not returned. When
-//! the connection breaks, or the server has lost its leader, it begins there on another server. So
-//! no change is lost and none comes twice:
+//! After each response, the watch knows the first revision that it has not yet delivered. When the
+//! connection breaks or the server loses its leader, the watch resumes from that revision on
+//! another server, so no event is lost or duplicated:
 //!
 //! ```text
 //!   server 1   created at 7    8 9    10 ✗
@@ -24,8 +24,7 @@ use crate::settings::Settings;
 pub struct Watcher {
     servers: Servers,
     request: WatchCreateRequest,
-    /// The first revision whose changes were not returned yet. 0 means the one after the creation
-    /// of the watch.
+    /// The first revision not yet delivered. 0 means the first one after the watch is created.
     next_revision: i64,
     stream: Option<(mpsc::Sender<WatchRequest>, Streaming<WatchResponse>)>,
 }
@@ -40,12 +39,11 @@ impl Watcher {
         Ok(Watcher { servers, next_revision: request.start_revision, request, stream: None })
     }
 
-    /// Waits for the next changes, for a notification about the progress, or for the end of the
-    /// watch, which is the response with `canceled`. Waits for a server as long as necessary.
-    /// Nothing is lost if this future is dropped.
+    /// Waits for the next events, progress notification or cancellation (a response with `canceled`
+    /// set). Waits indefinitely for a server. This method is cancel safe.
     ///
     /// # Errors
-    /// A server rejects the request, and another one would reject it too.
+    /// The request was rejected with an error that is not retryable.
     pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
         loop {
             match self.receive().await {
@@ -58,13 +56,13 @@ impl Watcher {
                 Err(failure) if failure.retry == Retry::Never => return Err(failure),
                 Err(failure) => {
                     self.stream = None;
-                    self.servers.wait(&failure).await;
+                    self.servers.back_off(&failure).await;
                 }
             }
         }
     }
 
-    /// Asks the server for a notification about the progress. Does nothing without a connection.
+    /// Requests a progress notification. Does nothing while disconnected.
     pub async fn request_progress(&mut self) {
         if let Some((requests, _)) = &self.stream {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
@@ -73,7 +71,7 @@ impl Watcher {
         }
     }
 
-    /// Receives one response, from a new stream if there is none.
+    /// Receives one response, opening a stream first if needed.
     async fn receive(&mut self) -> Result<WatchResponse, Failure> {
         let (_, responses) = match &mut self.stream {
             Some(stream) => stream,
@@ -100,7 +98,7 @@ impl Watcher {
             }),
             Some(response) => Ok(response),
             None => {
-                let failure = Failure::new(Exit::Error, "the server has ended the watch");
+                let failure = Failure::new(Exit::Error, "the server closed the watch stream");
                 Err(Failure { retry: Retry::Reads, ..failure })
             }
         }
@@ -119,10 +117,10 @@ impl Watcher {
             }
             return None;
         }
-        // The header has the revision of the store, which may be later than that of the last
-        // change. Without changes, it says that there was none up to this revision. A watch that
-        // begins in the future gets such responses for earlier revisions too. They must not make it
-        // begin earlier.
+        // The header carries the store's revision, which may be later than that of the last event.
+        // A response without events confirms that there were none up to that revision. A watch that
+        // starts at a future revision also gets such responses for earlier revisions, and they must
+        // not move its start back.
         let last_change = response.events.last().and_then(|event| event.kv.as_ref());
         let last_revision = last_change.map_or(revision, |kv| kv.mod_revision);
         self.next_revision = self.next_revision.max(last_revision + 1);
@@ -130,7 +128,7 @@ impl Watcher {
     }
 }
 
-/// Why the server has ended a watch.
+/// Why the server canceled a watch.
 pub fn cancel_reason(response: &WatchResponse) -> &str {
     match response {
         WatchResponse { compact_revision: 1.., .. } => COMPACTED,
@@ -151,9 +149,9 @@ mod tests {
     use crate::args::Globals;
 
     fn watcher(start_revision: i64) -> Watcher {
-        let settings = Settings::resolve(&Globals::default()).expect("the defaults");
+        let settings = Settings::resolve(&Globals::default()).expect("resolve default settings");
         Watcher::new(&settings, WatchCreateRequest { start_revision, ..Default::default() })
-            .expect("the endpoint is an address")
+            .expect("parse default endpoint")
     }
 
     fn response(revision: i64, changes: &[i64]) -> WatchResponse {
@@ -183,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_of_the_future_does_not_begin_earlier() {
+    fn a_watch_at_a_future_revision_does_not_start_earlier() {
         let mut watcher = watcher(100);
         assert!(watcher.advance(response(20, &[])).is_some());
         assert_eq!(watcher.next_revision, 100);

@@ -1,4 +1,4 @@
-//! The format `fields`: all fields of a response, one per line, as `"Name" : value`.
+//! The `fields` format: all fields of a response, one per line, as `"Name" : value`.
 
 use std::fmt::Display;
 
@@ -9,14 +9,14 @@ use proto::etcdserverpb::{
 };
 use proto::mvccpb::KeyValue;
 
-use super::{AuthAnswer, AuthContent, Health, Response, alarm_name, event_type};
+use super::{AuthContent, AuthResponse, Health, Response, alarm_name, event_type};
 use crate::go::{format_duration, quote};
 
 /// Formats a response. `None` if the format does not support it. `hex` affects ids, not keys and
 /// values.
-pub fn render(answer: &Response, hex: bool) -> Option<String> {
+pub fn render(response: &Response, hex: bool) -> Option<String> {
     let mut fields = Fields { text: String::new(), hex };
-    match answer {
+    match response {
         Response::Put(response) => fields.put(response),
         Response::Get(response) => fields.get(response),
         Response::Del(response) => fields.del(response),
@@ -36,7 +36,7 @@ pub fn render(answer: &Response, hex: bool) -> Option<String> {
         }
         Response::Members(list) => fields.members(list),
         Response::Alarms(alarms) => fields.alarms(alarms),
-        Response::Auth(answer) => fields.auth(answer)?,
+        Response::Auth(response) => fields.auth(response)?,
         Response::Changed(_) | Response::Moved(_) => return None,
         Response::Health(list) => list.iter().for_each(|health| fields.health(health)),
         Response::Status(list) => {
@@ -63,9 +63,9 @@ impl Fields {
     }
 
     /// `None` for the responses that etcdctl cannot print in this format.
-    fn auth(&mut self, answer: &AuthAnswer) -> Option<()> {
-        self.header(answer.header.as_ref());
-        match &answer.content {
+    fn auth(&mut self, response: &AuthResponse) -> Option<()> {
+        self.header(response.header.as_ref());
+        match &response.content {
             AuthContent::Done(_) => {}
             AuthContent::Roles(names) => {
                 self.text += "\"Roles\" :";
@@ -195,7 +195,7 @@ impl Fields {
         let header = header.cloned().unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
-        // Responses about other things than keys have no revision.
+        // Responses that do not concern keys have no revision.
         if header.revision > 0 {
             self.field("Revision", header.revision);
         }

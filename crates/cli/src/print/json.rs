@@ -1,7 +1,6 @@
-//! The format `json`: one value on one line, with the field names of the API.
+//! The `json` format: one value per line, with the API's field names.
 //!
-//! As in the encoding of the Go client, fields with their type's zero value are omitted, and bytes
-//! are base64.
+//! As in the Go client's encoding, zero-valued fields are omitted, and bytes are base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +10,12 @@ use proto::etcdserverpb::{
 };
 use proto::mvccpb::{Event, KeyValue};
 
-use super::{AuthAnswer, AuthContent, Health, Response};
+use super::{AuthContent, AuthResponse, Health, Response};
 use crate::go::format_duration;
 
 /// Formats a response. `hex` affects only the ids in a list of members.
-pub fn render(answer: &Response, hex: bool) -> String {
-    let value = match answer {
+pub fn render(response: &Response, hex: bool) -> String {
+    let value = match response {
         Response::Put(response) => put(response),
         Response::Get(response) => range(response),
         Response::Del(response) => delete(response),
@@ -56,7 +55,7 @@ pub fn render(answer: &Response, hex: bool) -> String {
             let response_header = alarms.header.as_ref().map(header);
             Object::new().optional("header", response_header).list("alarms", raised).end()
         }
-        Response::Auth(answer) => auth(answer),
+        Response::Auth(response) => auth(response),
         // All fields of etcd's response are empty.
         Response::Moved(_) => Object::new().end(),
         Response::Health(list) => nullable(list.iter().map(health)),
@@ -122,9 +121,9 @@ impl Object {
     }
 }
 
-fn auth(answer: &AuthAnswer) -> String {
-    let object = Object::new().optional("header", answer.header.as_ref().map(header));
-    let object = match &answer.content {
+fn auth(response: &AuthResponse) -> String {
+    let object = Object::new().optional("header", response.header.as_ref().map(header));
+    let object = match &response.content {
         AuthContent::Done(_) => object,
         AuthContent::Status(is_enabled, revision) => {
             object.flag("enabled", *is_enabled).number("authRevision", *revision)
@@ -215,8 +214,8 @@ fn event(event: &Event) -> String {
         .end()
 }
 
-/// Begins an object with the fields of the header at its top level, not in a field `header`. All
-/// responses about leases but one have this form.
+/// Starts an object with the header's fields inlined rather than nested under `header`. All lease
+/// responses but one have this form.
 fn begin_with_header_fields(header: Option<&ResponseHeader>) -> Object {
     header.map_or_else(Object::new, header_fields)
 }
@@ -357,7 +356,7 @@ fn array(values: &[String]) -> String {
     format!("[{}]", values.join(","))
 }
 
-/// A JSON string. Characters with a meaning in HTML are escaped, as in Go.
+/// A JSON string. As in Go, characters that are special in HTML are escaped.
 fn string(text: &str) -> String {
     let quoted = serde_json::Value::from(text).to_string();
     let mut escaped = String::with_capacity(quoted.len());

@@ -25,13 +25,13 @@ use crate::failure::{Exit, Failure};
 /// The output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Short text for people.
+    /// Short, human-readable text.
     Simple,
     /// One JSON value on a line.
     Json,
     /// A table, for lists of members and endpoints.
     Table,
-    /// `"Name" : value`, one field a line.
+    /// `"Name" : value`, one field per line.
     Fields,
     /// The response in protobuf, for `--write-out=protobuf`.
     Protobuf,
@@ -55,7 +55,7 @@ impl Format {
     }
 }
 
-/// A format and its variants.
+/// A format and its options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Output {
     /// The format.
@@ -77,7 +77,7 @@ pub struct Health {
     pub error: Option<String>,
 }
 
-/// A completed change of the members.
+/// A completed membership change.
 #[derive(Clone, Debug)]
 pub struct MemberChange {
     /// The id of the changed member.
@@ -94,7 +94,7 @@ pub struct MemberChange {
     pub protobuf: Vec<u8>,
 }
 
-/// A change of a member.
+/// The kind of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberAction {
     /// It was added, with the name and the URLs that the user gave.
@@ -123,11 +123,11 @@ fn alarm_name(number: i32) -> String {
 pub struct LeaseTime {
     /// The response.
     pub response: LeaseTimeToLiveResponse,
-    /// Whether the keys were asked for.
+    /// Whether the keys were requested.
     pub with_keys: bool,
 }
 
-/// The name of a kind of change.
+/// The name of an event's type.
 pub fn event_type(event: &Event) -> &'static str {
     match EventType::try_from(event.r#type) {
         Ok(EventType::Put) => "PUT",
@@ -136,9 +136,9 @@ pub fn event_type(event: &Event) -> &'static str {
     }
 }
 
-/// A transfer of the leadership.
+/// A leader transfer.
 #[derive(Clone, Debug)]
-pub struct LeaderMove {
+pub struct LeaderTransfer {
     /// The previous leader.
     pub from: u64,
     /// The new leader.
@@ -149,19 +149,19 @@ pub struct LeaderMove {
 
 /// A response about users or roles.
 #[derive(Clone, Debug)]
-pub struct AuthAnswer {
+pub struct AuthResponse {
     /// The header of the response.
     pub header: Option<ResponseHeader>,
-    /// The rest of it.
+    /// The body of the response.
     pub content: AuthContent,
     /// The response in protobuf, for `--write-out=protobuf`.
     pub protobuf: Vec<u8>,
 }
 
-/// What a response says about users or roles.
+/// The body of a response about users or roles.
 #[derive(Clone, Debug)]
 pub enum AuthContent {
-    /// A change was made. The text describes it.
+    /// A change was made, described by this message.
     Done(String),
     /// Whether authentication is enabled, and the auth revision.
     Status(bool, u64),
@@ -205,41 +205,41 @@ impl Output {
 /// The response to a command.
 #[derive(Clone, Debug)]
 pub enum Response {
-    /// Of `put`.
+    /// `put`.
     Put(PutResponse),
-    /// Of `get`.
+    /// `get`.
     Get(RangeResponse),
-    /// Of `del`.
+    /// `del`.
     Del(DeleteRangeResponse),
-    /// Of `txn`.
+    /// `txn`.
     Txn(TxnResponse),
-    /// Of `watch`: some changes, or a notification.
+    /// `watch`: a batch of events, or a notification.
     Watch(WatchResponse),
-    /// Of `lease grant`.
+    /// `lease grant`.
     LeaseGranted(LeaseGrantResponse),
-    /// Of `lease revoke`, with the id.
+    /// `lease revoke`, with the lease ID.
     LeaseRevoked(i64, LeaseRevokeResponse),
-    /// Of `lease keep-alive`.
+    /// `lease keep-alive`.
     LeaseRenewed(LeaseKeepAliveResponse),
-    /// Of `lease timetolive`.
+    /// `lease timetolive`.
     LeaseTime(LeaseTime),
-    /// Of `lease list`.
+    /// `lease list`.
     Leases(LeaseLeasesResponse),
-    /// Of `member list`.
+    /// `member list`.
     Members(MemberListResponse),
-    /// Of `member add` and the other changes.
+    /// `member add` and the other membership changes.
     Changed(MemberChange),
-    /// Of `alarm list` and `alarm disarm`.
+    /// `alarm list` and `alarm disarm`.
     Alarms(AlarmResponse),
-    /// Of `auth`, `user` and `role`.
-    Auth(AuthAnswer),
-    /// Of `move-leader`.
-    Moved(LeaderMove),
-    /// Of `endpoint health`, one for each endpoint.
+    /// `auth`, `user` and `role`.
+    Auth(AuthResponse),
+    /// `move-leader`.
+    Moved(LeaderTransfer),
+    /// `endpoint health`, per endpoint.
     Health(Vec<Health>),
-    /// Of `endpoint status`, with the endpoint.
+    /// `endpoint status`, per endpoint.
     Status(Vec<(String, StatusResponse)>),
-    /// Of `endpoint hashkv`, with the endpoint.
+    /// `endpoint hashkv`, per endpoint.
     Hash(Vec<(String, HashKvResponse)>),
 }
 
@@ -263,15 +263,15 @@ impl Response {
     }
 }
 
-/// The failure for a format that a command does not have.
+/// The failure for a format that a command does not support.
 pub fn unsupported(format: &str) -> Failure {
     Failure::new(Exit::BadFeature, format!("{format} not supported as output format"))
 }
 
-/// The encoded message of the API. `None` for the responses of several endpoints, for which the API
-/// has no message.
-fn encode(answer: &Response) -> Option<Vec<u8>> {
-    match answer {
+/// Encodes the response as protobuf. Returns `None` for per-endpoint lists, for which the API has
+/// no message.
+fn encode(response: &Response) -> Option<Vec<u8>> {
+    match response {
         Response::Put(response) => Some(response.encode_to_vec()),
         Response::Get(response) => Some(response.encode_to_vec()),
         Response::Del(response) => Some(response.encode_to_vec()),
@@ -289,7 +289,7 @@ fn encode(answer: &Response) -> Option<Vec<u8>> {
         Response::Members(list) => Some(list.encode_to_vec()),
         Response::Changed(changed) => Some(changed.protobuf.clone()),
         Response::Alarms(alarms) => Some(alarms.encode_to_vec()),
-        Response::Auth(answer) => Some(answer.protobuf.clone()),
+        Response::Auth(response) => Some(response.protobuf.clone()),
         Response::Moved(moved) => Some(moved.protobuf.clone()),
         Response::Health(_) | Response::Status(_) | Response::Hash(_) => None,
     }

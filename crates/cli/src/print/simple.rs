@@ -1,4 +1,4 @@
-//! The format `simple`: short text for people.
+//! The `simple` format: short, human-readable text.
 
 use proto::authpb::{Permission, permission};
 use proto::etcdserverpb::{
@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 use proto::mvccpb::KeyValue;
 
 use super::{
-    AuthContent, Health, LeaderMove, LeaseTime, MemberAction, MemberChange, Output, Response,
+    AuthContent, Health, LeaderTransfer, LeaseTime, MemberAction, MemberChange, Output, Response,
     alarm_name, event_type, table,
 };
 use crate::go::{format_duration, quote};
@@ -16,9 +16,9 @@ use crate::request::prefix_end;
 
 /// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,
 /// with the text from [`unhealthy`].
-pub fn render(answer: &Response, output: Output) -> Vec<u8> {
+pub fn render(response: &Response, output: Output) -> Vec<u8> {
     let mut text = Vec::new();
-    match answer {
+    match response {
         Response::Put(response) => put(&mut text, response, output),
         Response::Get(response) => get(&mut text, response, output),
         Response::Del(response) => del(&mut text, response, output),
@@ -50,11 +50,11 @@ pub fn render(answer: &Response, output: Output) -> Vec<u8> {
                 line(&mut text, words.as_bytes());
             }
         }
-        Response::Moved(LeaderMove { from, to, .. }) => {
+        Response::Moved(LeaderTransfer { from, to, .. }) => {
             line(&mut text, format!("Leadership transferred from {from:x} to {to:x}").as_bytes());
         }
-        Response::Auth(answer) => {
-            auth(&answer.content).iter().for_each(|words| line(&mut text, words.as_bytes()))
+        Response::Auth(response) => {
+            auth(&response.content).iter().for_each(|words| line(&mut text, words.as_bytes()))
         }
         Response::Health(list) => healthy(&mut text, list),
         Response::Status(list) => lists(&mut text, table::status(list)),

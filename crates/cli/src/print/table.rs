@@ -1,6 +1,6 @@
-//! The format `table`, for lists of members and endpoints.
+//! The `table` format, for lists of members and endpoints.
 //!
-//! Headings are centred, cells are right-aligned. The format `simple` uses the same rows.
+//! Headings are centred and cells are right-aligned. The `simple` format uses the same rows.
 
 use proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
 
@@ -8,8 +8,8 @@ use super::{Health, Response};
 use crate::go::{format_duration, format_size};
 
 /// Formats a response. `None` if it is not a list.
-pub fn render(answer: &Response) -> Option<String> {
-    match answer {
+pub fn render(response: &Response) -> Option<String> {
+    match response {
         Response::Members(list) => Some(table(&MEMBERS, &members(list))),
         Response::Health(list) => Some(table(&HEALTH, &health(list))),
         Response::Status(list) => Some(table(&STATUS, &status(list))),
@@ -170,7 +170,7 @@ fn unused_percentage(size: i64, used: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn headings_are_centred_and_cells_at_the_right() {
+    fn headings_are_centred_and_cells_right_aligned() {
         let rows = [vec!["127.0.0.1:2379".to_owned(), "7".to_owned()]];
         assert_eq!(
             super::table(&["ENDPOINT", "HASH"], &rows),

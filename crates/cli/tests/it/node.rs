@@ -16,20 +16,20 @@ pub const CLIENT_PORT: u16 = 2379;
 /// The port for peers.
 const PEER_PORT: u16 = 2380;
 
-/// The environment variable with the path of another node program for the tests.
-const OTHER_PROGRAM: &str = "KVCTL_TESTS_ON";
+/// The environment variable with the path of another server binary for the tests.
+const OTHER_BINARY: &str = "KVCTL_TESTS_ON";
 
 /// The time limit for starting a node.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The interval for checking whether a node is ready.
+/// How often a starting node is polled for readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A running node, killed when this value is dropped.
+/// A running node, killed on drop.
 pub struct Node {
     /// The process, which tests may pause.
     pub process: Process,
-    /// The directory with its data, removed at the end.
+    /// The data directory, removed on drop.
     _directory: TempDir,
 }
 
@@ -39,30 +39,30 @@ impl Node {
         Node::start_with(host, &[])
     }
 
-    /// As [`Node::start`], with more flags.
+    /// Like [`Node::start`], with extra flags.
     pub fn start_with(host: &str, flags: &[String]) -> Node {
-        let directory = TempDir::with_prefix("kvctl-test-").expect("a temporary directory");
+        let directory = TempDir::with_prefix("kvctl-test-").expect("create temp dir");
         let mut process = Process::new(spec(&server(), host, directory.path()));
         process.spec_mut().args.extend(flags.iter().map(Into::into));
-        process.start().expect("the node starts");
+        process.start().expect("start node");
         let mut node = Node { process, _directory: directory };
         let began = Instant::now();
         while !node.serves(host) {
             node.check();
-            assert!(began.elapsed() < LIMIT, "the node does not serve: {}", node.process.log_end());
+            assert!(began.elapsed() < LIMIT, "the node is not ready: {}", node.process.log_end());
             thread::sleep(POLL_INTERVAL);
         }
         node
     }
 
-    /// Fails the test if the node has ended.
+    /// Fails the test if the node has exited.
     pub fn check(&mut self) {
-        self.process.check().expect("the node runs");
+        self.process.check().expect("node is running");
     }
 
     fn serves(&self, host: &str) -> bool {
         let endpoint = format!("{host}:{CLIENT_PORT}");
-        // A rejected connection is detected quickly, but a client would wait for seconds.
+        // A refused connection is detected quickly, but a client would wait for seconds.
         TcpStream::connect(&endpoint).is_ok()
             && Command::new(env!("CARGO_BIN_EXE_kvctl"))
                 .env_clear()
@@ -79,7 +79,7 @@ pub fn address() -> String {
 
 /// The server binary that the tests run against.
 fn server() -> PathBuf {
-    match env::var_os(OTHER_PROGRAM) {
+    match env::var_os(OTHER_BINARY) {
         Some(other) => other.into(),
         None if cfg!(feature = "etcd-tests") => etcd::tools().join("etcd"),
         None => binaries::balsa(),

@@ -1,4 +1,4 @@
-//! Tests `kvctl` with servers that do not respond correctly, on real sockets and processes.
+//! Tests `kvctl` against faulty servers, with real sockets and processes.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use crate::node::{self, Node, address};
 
 /// The result of running `kvctl`.
 struct Run {
-    /// Its exit code.
+    /// The exit code.
     code: Option<i32>,
     stdout: String,
     stderr: String,
@@ -49,10 +49,10 @@ fn run(endpoints: &[String], line: &str) -> Run {
     run_command(&mut command)
 }
 
-/// Runs a command. It ends by its own timeouts.
+/// Runs a command to completion, relying on kvctl's timeouts.
 fn run_command(command: &mut Command) -> Run {
     let began = Instant::now();
-    let output = command.output().expect("kvctl can be started");
+    let output = command.output().expect("run kvctl");
     Run::from((output, began.elapsed()))
 }
 
@@ -63,13 +63,13 @@ fn endpoint(host: &str) -> String {
 
 /// Timeouts that are much longer than the command takes if it does not wait for a silent server.
 const LONG_TIMEOUTS: &str = "--dial-timeout 30s --command-timeout 60s";
-/// The time limit for such a command, on a busy machine.
+/// The time limit for such a command, with headroom for a busy machine.
 const TIME_LIMIT: Duration = Duration::from_secs(15);
 
-/// An address where the system accepts connections, but no process handles them.
+/// An address where the kernel accepts connections, but no process handles them.
 fn silent_server() -> (TcpListener, String) {
-    let listener = TcpListener::bind((address(), 2379)).expect("the address is this test's");
-    let endpoint = listener.local_addr().expect("it is bound").to_string();
+    let listener = TcpListener::bind((address(), 2379)).expect("bind test address");
+    let endpoint = listener.local_addr().expect("get local address").to_string();
     (listener, endpoint)
 }
 
@@ -91,12 +91,12 @@ fn a_silent_server_does_not_delay_a_command() {
 
 #[cfg(feature = "etcd-tests")]
 #[test]
-fn top_says_that_etcd_has_no_monitor() {
+fn top_reports_that_etcd_has_no_monitor_service() {
     let host = address();
     let mut node = Node::start(&host);
     let top = run(&[endpoint(&host)], "top --once");
     assert_eq!((top.code, top.stdout.as_str()), (Some(1), ""), "{}", top.stderr);
-    assert!(top.stderr.starts_with("Error: the server is no Balsa"), "{}", top.stderr);
+    assert!(top.stderr.starts_with("Error: the server is not Balsa"), "{}", top.stderr);
     let table = run(&[endpoint(&host)], "top -w fields");
     assert_eq!(table.code, Some(4), "{}", table.stderr);
     node.check();
@@ -111,18 +111,19 @@ fn top_runs_without_a_server_and_restores_the_terminal() {
     let line = format!("stty cols 80 rows 24; {program} --endpoints {silent_server} top");
     let mut command = Command::new("script");
     command.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env("TERM", "xterm");
-    let mut script = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
-    let (mut keys, mut screen) = (script.stdin.take(), script.stdout.take().expect("it is piped"));
+    let mut script =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn script");
+    let (mut keys, mut screen) = (script.stdin.take(), script.stdout.take().expect("piped stdout"));
     let mut drawn = Vec::new();
     while !String::from_utf8_lossy(&drawn).contains("waiting") {
         let mut part = [0; 1024];
-        let length = screen.read(&mut part).expect("the screen can be read");
-        assert_ne!(length, 0, "it has ended: {}", drawn.escape_ascii());
+        let length = screen.read(&mut part).expect("read screen");
+        assert_ne!(length, 0, "top exited early: {}", drawn.escape_ascii());
         drawn.extend_from_slice(&part[..length]);
     }
-    keys.take().expect("it is piped").write_all(b"q").expect("it reads keys");
-    screen.read_to_end(&mut drawn).expect("the screen can be read");
-    assert!(script.wait().expect("it has ended").success());
+    keys.take().expect("piped stdin").write_all(b"q").expect("send key");
+    screen.read_to_end(&mut drawn).expect("read screen");
+    assert!(script.wait().expect("wait for script").success());
     let drawn = String::from_utf8_lossy(&drawn);
     let (opened, closed) = (drawn.find("\x1b[?1049h"), drawn.find("\x1b[?1049l"));
     assert!(opened.is_some() && opened < closed, "the screen is not restored: {drawn:?}");
@@ -130,11 +131,11 @@ fn top_runs_without_a_server_and_restores_the_terminal() {
 
 #[test]
 fn a_paused_node_does_not_delay_a_command() {
-    let [halted_host, host] = [address(), address()];
-    let halted = Node::start(&halted_host);
+    let [paused_host, host] = [address(), address()];
+    let paused = Node::start(&paused_host);
     let mut node = Node::start(&host);
-    halted.process.pause().expect("it can be halted");
-    let endpoints = [endpoint(&halted_host), endpoint(&host)];
+    paused.process.pause().expect("pause node");
+    let endpoints = [endpoint(&paused_host), endpoint(&host)];
 
     let put = run(&endpoints, &format!("put colour green {LONG_TIMEOUTS}"));
     assert_eq!((put.code, put.stdout.as_str()), (Some(0), "OK\n"), "{}", put.stderr);
@@ -149,7 +150,7 @@ fn a_server_that_starts_late_is_found() {
     let endpoints = [silent_server, endpoint(&host)];
     let waiting = std::thread::spawn(move || run(&endpoints, &format!("get a {LONG_TIMEOUTS}")));
     let mut node = Node::start(&host);
-    let get = waiting.join().expect("nothing panics there");
+    let get = waiting.join().expect("join thread");
     assert_eq!(get.code, Some(0), "{}", get.stderr);
     assert!(get.took < TIME_LIMIT, "{:?}", get.took);
     node.check();
@@ -166,9 +167,8 @@ fn the_command_timeout_applies_to_everything() {
     }
     let get = run(&endpoints, "get a --dial-timeout 100ms --command-timeout 500ms");
     assert!(get.stderr.starts_with("Error: context deadline exceeded\n"), "{}", get.stderr);
-    let advice =
-        format!("no connection to {silent_server} (it does not answer within the dial timeout)");
-    assert!(get.stderr.contains(&advice), "{}", get.stderr);
+    let hint = format!("no connection to {silent_server} (no response within the dial timeout)");
+    assert!(get.stderr.contains(&hint), "{}", get.stderr);
 }
 
 #[test]
@@ -178,11 +178,11 @@ fn silent_servers_are_queried_in_parallel() {
     let status = run(&endpoints, "endpoint status --command-timeout 2s");
     assert_eq!(status.code, Some(1), "{}", status.stderr);
     assert_eq!(status.stderr.matches("Failed to get the status of endpoint ").count(), 20);
-    // One after the other, they would take 40 s.
+    // Sequential queries would take 40 s.
     assert!(status.took < TIME_LIMIT, "{:?}", status.took);
 }
 
-/// The length of the preface that begins an HTTP/2 connection, in bytes.
+/// The length of the HTTP/2 connection preface, in bytes.
 const PREFACE_BYTES: usize = 24;
 /// The length of a frame's header, in bytes.
 const HEADER_BYTES: usize = 9;
@@ -212,11 +212,11 @@ struct FaultyServer {
 
 impl FaultyServer {
     fn start(behaviour: Behaviour) -> FaultyServer {
-        let listener = TcpListener::bind((address(), 2379)).expect("the address is this test's");
-        let endpoint = listener.local_addr().expect("it is bound").to_string();
+        let listener = TcpListener::bind((address(), 2379)).expect("bind test address");
+        let endpoint = listener.local_addr().expect("get local address").to_string();
         let requests = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&requests);
-        // It ends with the test's process.
+        // The thread lives until the test process exits.
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // If the client disconnects early, the error does not matter.
@@ -269,7 +269,7 @@ fn a_read_is_retried_on_the_next_server() {
 }
 
 #[test]
-fn a_write_that_may_have_been_done_is_not_retried() {
+fn a_write_that_may_have_executed_is_not_retried() {
     let faulty = FaultyServer::start(Behaviour::Closes);
     let host = address();
     let _node = Node::start(&host);
@@ -277,9 +277,9 @@ fn a_write_that_may_have_been_done_is_not_retried() {
     for line in ["put cut off", "del cut", "compaction 1"] {
         let write = run(&endpoints, &format!("{line} --command-timeout 30s"));
         assert_eq!(write.code, Some(1), "{line}: {}", write.stderr);
-        let words = "Error: rpc error: code = Unavailable desc = the connection broke before the answer came: ";
+        let words = "Error: rpc error: code = Unavailable desc = the connection broke before the response arrived: ";
         assert!(write.stderr.starts_with(words), "{line}: {}", write.stderr);
-        assert!(write.stderr.contains("kvctl: whether the write was done is not known"), "{line}");
+        assert!(write.stderr.contains("kvctl: the write may have been applied"), "{line}");
     }
     assert_eq!(faulty.requests(), 3);
     let get = run(&endpoints[1..], "get cut");
@@ -287,7 +287,7 @@ fn a_write_that_may_have_been_done_is_not_retried() {
 }
 
 #[test]
-fn a_write_that_was_certainly_not_done_is_retried() {
+fn a_write_that_certainly_did_not_execute_is_retried() {
     let faulty = FaultyServer::start(Behaviour::Rejects);
     let host = address();
     let _node = Node::start(&host);
@@ -302,7 +302,7 @@ fn a_timeout_has_a_hint() {
     let faulty = FaultyServer::start(Behaviour::Hangs);
     let endpoints = [faulty.endpoint.clone()];
     for (line, words) in [
-        ("put a b", "whether the write was done is not known, read before you repeat it"),
+        ("put a b", "the write may have been applied, so read before retrying"),
         ("defrag", "continues the operation, and still accepts reads and writes"),
     ] {
         let ended = run(&endpoints, &format!("{line} --command-timeout 500ms"));
@@ -313,14 +313,14 @@ fn a_timeout_has_a_hint() {
 
 /// A server that sends the same bytes to each client, and closes the connection.
 fn server_that_sends(bytes: &'static [u8]) -> String {
-    let listener = TcpListener::bind((address(), 2379)).expect("the address is this test's");
-    let endpoint = listener.local_addr().expect("it is bound").to_string();
-    // It ends with the test's process.
-    thread::spawn(move || listener.incoming().flatten().for_each(|stream| answer(stream, bytes)));
+    let listener = TcpListener::bind((address(), 2379)).expect("bind test address");
+    let endpoint = listener.local_addr().expect("get local address").to_string();
+    // The thread lives until the test process exits.
+    thread::spawn(move || listener.incoming().flatten().for_each(|stream| respond(stream, bytes)));
     endpoint
 }
 
-fn answer(mut stream: impl Read + Write, bytes: &[u8]) {
+fn respond(mut stream: impl Read + Write, bytes: &[u8]) {
     // If the client disconnects early, the error does not matter.
     let _ = stream.read(&mut [0; 64]).and_then(|_| stream.write_all(bytes));
 }
@@ -336,45 +336,45 @@ fn other_protocols_are_recognized() {
     let other = server_that_sends(b"220 mail.example ESMTP\r\n");
     let mute = server_that_sends(b"");
     for (endpoint, words) in [
-        (tls, "it asks for TLS: use https://"),
-        (old, "it speaks HTTP/1 only: is this the port for clients?"),
-        (other, "it does not speak HTTP/2: is this the port for clients?"),
-        (mute, "it took the connection and closed it again"),
-        (format!("{}:2379", address()), "connection refused: nothing listens on port 2379"),
+        (tls, "the server requires TLS: use https://"),
+        (old, "the server speaks only HTTP/1: is this its client port?"),
+        (other, "the server does not speak HTTP/2: is this its client port?"),
+        (mute, "the server accepted the connection, then closed it"),
+        (format!("{}:2379", address()), "connection refused: nothing is listening on port 2379"),
     ] {
         let get = get(&endpoint);
         assert_eq!(get.code, Some(1), "{}", get.stderr);
         assert!(get.stderr.starts_with("Error: context deadline exceeded\n"), "{}", get.stderr);
-        let advice = format!("kvctl: no connection to {endpoint} ({words}");
-        assert!(get.stderr.contains(&advice), "{words}: {}", get.stderr);
-        let flag = if words.contains("TLS") { "see --cacert" } else { "--endpoints names others" };
+        let hint = format!("kvctl: no connection to {endpoint} ({words}");
+        assert!(get.stderr.contains(&hint), "{words}: {}", get.stderr);
+        let flag = if words.contains("TLS") { "see --cacert" } else { "set --endpoints" };
         assert!(get.stderr.contains(flag), "{}", get.stderr);
     }
 }
 
 #[test]
 fn a_server_on_a_unix_socket_is_reached() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let path = directory.path().join("a.sock");
-    let listener = UnixListener::bind(&path).expect("the path is free");
+    let listener = UnixListener::bind(&path).expect("bind socket");
     let http1 = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            answer(&stream, http1);
-            // If the socket was closed with unread data, the client would not get the response.
+            respond(&stream, http1);
+            // Closing the socket with unread data would make the client lose the response.
             let _ = std::io::copy(&mut &stream, &mut std::io::sink());
         }
     });
     let get = get(&format!("unix://{}", path.display()));
-    assert!(get.stderr.contains("a.sock (it speaks HTTP/1 only"), "{}", get.stderr);
+    assert!(get.stderr.contains("a.sock (the server speaks only HTTP/1"), "{}", get.stderr);
 }
 
 #[test]
 fn a_malformed_endpoint_is_an_immediate_error() {
     for (endpoint, words) in [
-        ("ftp://127.0.0.1:2379", "only http, https, unix and unixs are known"),
-        ("http://", "is no address"),
-        ("127.0.0.1:port", "is no address"),
+        ("ftp://127.0.0.1:2379", "the scheme must be http, https, unix or unixs"),
+        ("http://", "invalid endpoint"),
+        ("127.0.0.1:port", "invalid endpoint"),
     ] {
         let get = run(&[endpoint.to_owned()], "get a --command-timeout 60s");
         assert_eq!(get.code, Some(128), "{endpoint}: {}", get.stderr);
@@ -385,10 +385,10 @@ fn a_malformed_endpoint_is_an_immediate_error() {
 
 #[test]
 fn endless_input_is_rejected() {
-    let endless = std::fs::File::open("/dev/zero").expect("every system has it");
+    let endless = std::fs::File::open("/dev/zero").expect("open /dev/zero");
     let mut command = kvctl();
     command.args(["put", "a", "--endpoints", &format!("{}:2379", address())]);
-    let also_endless = endless.try_clone().expect("a descriptor");
+    let also_endless = endless.try_clone().expect("clone descriptor");
     let put = run_command(command.stdin(Stdio::from(endless)));
     assert_eq!(put.code, Some(1), "{}", put.stderr);
     let words = "Error: rpc error: code = ResourceExhausted desc = trying to send message larger than max (over 2097152 vs. 2097152)\n";
@@ -403,9 +403,9 @@ fn endless_input_is_rejected() {
 
 #[test]
 fn an_unknown_setting_in_the_config_file_is_named() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let path = directory.path().join("config.yaml");
-    std::fs::write(&path, "endpoints: 127.0.0.1:1\nhexx: true\n").expect("a file");
+    std::fs::write(&path, "endpoints: 127.0.0.1:1\nhexx: true\n").expect("write config file");
     let get = run_command(kvctl().args(["get", "a"]).env("KVCTL_CONFIG", &path));
     assert_eq!(get.code, Some(128), "{}", get.stderr);
     let words = format!("Error: {}, line 2: unknown key \"hexx\"\n", path.display());

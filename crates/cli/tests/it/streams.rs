@@ -1,5 +1,5 @@
-//! Tests the commands that run until they are stopped, together with `etcdctl` on real nodes:
-//! watches, leases, locks, elections and mirrors.
+//! Tests the long-running commands alongside `etcdctl` on real nodes: watches, leases, locks,
+//! elections and mirrors.
 //!
 //! Connections can be cut by [`Relay`].
 
@@ -20,13 +20,13 @@ use crate::node::{self, Node, address};
 /// The time limit for everything that a test waits for.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The interval for checking whether something has happened.
+/// How often a condition is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn wait_until(what: &str, mut has_happened: impl FnMut() -> bool) {
     let began = Instant::now();
     while !has_happened() {
-        assert!(began.elapsed() < LIMIT, "{what} does not happen");
+        assert!(began.elapsed() < LIMIT, "timed out waiting for {what}");
         thread::sleep(POLL_INTERVAL);
     }
 }
@@ -47,49 +47,49 @@ fn endpoint(host: &str) -> String {
     format!("{host}:{}", node::CLIENT_PORT)
 }
 
-/// A client that runs. It is killed when this value is dropped.
+/// A running client, killed on drop.
 struct Running {
     child: Child,
-    /// What it has printed, to standard output and to standard error.
+    /// The client's output so far.
     stdout: NamedTempFile,
     stderr: NamedTempFile,
     name: String,
 }
 
 impl Running {
-    /// Starts a client with a line of words.
+    /// Starts a client with space-separated arguments.
     fn start(client: &PathBuf, endpoints: &str, line: &str) -> Running {
         Running::start_with(client, endpoints, &line.split(' ').collect::<Vec<_>>())
     }
 
     fn start_with(client: &PathBuf, endpoints: &str, words: &[&str]) -> Running {
-        let [stdout, stderr] = [(); 2].map(|()| NamedTempFile::new().expect("a temporary file"));
-        let file = |of: &NamedTempFile| -> File { of.reopen().expect("it exists") };
+        let [stdout, stderr] = [(); 2].map(|()| NamedTempFile::new().expect("create temp file"));
+        let file = |of: &NamedTempFile| -> File { of.reopen().expect("reopen temp file") };
         let mut command = Command::new(client);
         command.env_clear().args(["--endpoints", endpoints]).args(words);
         command.stdin(Stdio::piped()).stdout(file(&stdout)).stderr(file(&stderr));
-        let child = command.spawn().expect("the client can be started");
+        let child = command.spawn().expect("start client");
         let name = format!("{} {}", client.display(), words.join(" "));
         Running { child, stdout, stderr, name }
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(self.stdout.path()).expect("the client prints UTF-8")
+        fs::read_to_string(self.stdout.path()).expect("read client output")
     }
 
     fn errors(&self) -> String {
-        fs::read_to_string(self.stderr.path()).expect("the client prints UTF-8")
+        fs::read_to_string(self.stderr.path()).expect("read client output")
     }
 
-    /// Waits until the client has printed a text to standard output.
+    /// Waits until the client has printed `text` to stdout.
     fn wait_for(&mut self, text: &str) {
         let what = format!("{text:?} from {}", self.name);
         wait_until(&what, || {
-            let has_ended = matches!(self.child.try_wait(), Ok(Some(_)));
+            let has_exited = matches!(self.child.try_wait(), Ok(Some(_)));
             let output = self.output();
             assert!(
-                output.contains(text) || !has_ended,
-                "{} has ended without {text:?}: {output}{}",
+                output.contains(text) || !has_exited,
+                "{} exited without printing {text:?}: {output}{}",
                 self.name,
                 self.errors()
             );
@@ -98,27 +98,27 @@ impl Running {
     }
 
     fn write(&mut self, line: &str) {
-        let stdin = self.child.stdin.as_mut().expect("it is piped");
-        writeln!(stdin, "{line}").expect("the client reads");
+        let stdin = self.child.stdin.as_mut().expect("piped stdin");
+        writeln!(stdin, "{line}").expect("write to client");
     }
 
     fn signal(&self, signal: Signal) {
-        let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).expect("an id");
-        kill_process(id, signal).expect("the client runs");
+        let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).expect("valid pid");
+        kill_process(id, signal).expect("signal client");
     }
 
-    /// Waits until the client has ended.
+    /// Waits for the client to exit.
     fn wait(&mut self) -> ExitStatus {
         let mut status = None;
-        let what = format!("the end of {}", self.name);
+        let what = format!("the exit of {}", self.name);
         wait_until(&what, || {
-            status = self.child.try_wait().expect("it is a child of this process");
+            status = self.child.try_wait().expect("poll client");
             status.is_some()
         });
-        status.expect("it has ended")
+        status.expect("client exited")
     }
 
-    /// Ends the client by a signal, and returns its exit code.
+    /// Stops the client with a signal, and returns its exit code.
     fn stop(&mut self, signal: Signal) -> Option<i32> {
         self.signal(signal);
         self.wait().code()
@@ -127,13 +127,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // An error means that it has ended.
+        // An error means that the client has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Runs `kvctl` to its end. It must succeed.
+/// Runs `kvctl` to completion, and asserts that it succeeds.
 fn run(endpoints: &str, line: &str) -> String {
     let mut ended = Running::start(&kvctl(), endpoints, line);
     let status = ended.wait();
@@ -155,14 +155,14 @@ struct State {
 
 impl Relay {
     fn start(node: &str) -> Relay {
-        let listener = TcpListener::bind((address(), 2379)).expect("the address is this test's");
-        let endpoint = listener.local_addr().expect("it is bound").to_string();
+        let listener = TcpListener::bind((address(), 2379)).expect("bind test address");
+        let endpoint = listener.local_addr().expect("get local address").to_string();
         let state = Arc::new(Mutex::new(State::default()));
         let (shared, node) = (Arc::clone(&state), node.to_owned());
-        // It ends with the test's process.
+        // The thread lives until the test process exits.
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let mut state = shared.lock().expect("no thread panics");
+                let mut state = shared.lock().expect("lock relay state");
                 if !state.is_cut
                     && let Ok(server) = TcpStream::connect(&node)
                 {
@@ -175,27 +175,27 @@ impl Relay {
         Relay { endpoint, state }
     }
 
-    /// Closes all connections, and accepts no others.
+    /// Closes all connections, and rejects new ones.
     fn cut(&self) {
-        let mut state = self.state.lock().expect("no thread panics");
+        let mut state = self.state.lock().expect("lock relay state");
         state.is_cut = true;
         for connection in state.connections.drain(..) {
-            // An error means that it is closed.
+            // An error means that the connection is already closed.
             let _ = connection.shutdown(Shutdown::Both);
         }
     }
 
     fn restore(&self) {
-        self.state.lock().expect("no thread panics").is_cut = false;
+        self.state.lock().expect("lock relay state").is_cut = false;
     }
 }
 
-/// Copies what one side sends to the other side. Returns a handle of the first one.
+/// Copies bytes in one direction on a new thread. Returns a handle to `from`.
 fn forward(from: &TcpStream, to: &TcpStream) -> TcpStream {
-    let [handle, mut from] = [(); 2].map(|()| from.try_clone().expect("a descriptor"));
-    let mut to = to.try_clone().expect("a descriptor");
+    let [handle, mut from] = [(); 2].map(|()| from.try_clone().expect("clone descriptor"));
+    let mut to = to.try_clone().expect("clone descriptor");
     thread::spawn(move || {
-        // An error means that a side has closed the connection. Then the other one is closed too.
+        // An error means that one side closed the connection, so close the other too.
         let _ = io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Both);
     });
@@ -213,12 +213,12 @@ fn both_clients_print_the_same_changes() {
         "watch a/ --prefix --rev 2 --prev-kv --hex",
         "watch a/ a0 --rev 2 --prev-kv -w json",
         "watch a/ --prefix --rev 2 --prev-kv -w fields",
-        // The script has no blanks, since these separate the words here.
+        // The script uses tabs, since the line is split at spaces.
         "watch a/ --prefix --rev 2 -- /bin/sh -c echo\t$ETCD_WATCH_REVISION\t$ETCD_WATCH_EVENT_TYPE\t$ETCD_WATCH_KEY\t$ETCD_WATCH_VALUE",
     ];
     let start = |line: &&str| clients().map(|client| Running::start(&client, &node, line));
     let mut pairs = lines.each_ref().map(start);
-    // Each change is printed by all before the next one, so that each comes in its own response.
+    // All clients print each change before the next is made, so that responses are not batched.
     let mut changes = 1;
     let mut wait = || {
         for pair in &mut pairs {
@@ -238,7 +238,7 @@ fn both_clients_print_the_same_changes() {
         run(&node, line);
         wait();
     }
-    // The command for the last change may still run.
+    // The command for the last change may still be running.
     pairs[4].iter_mut().for_each(|client| client.wait_for("\"DELETE\" \"a/first\""));
     for [etcdctl, kvctl] in &pairs {
         assert_eq!(etcdctl.output(), kvctl.output(), "{}", kvctl.name);
@@ -273,7 +273,7 @@ fn both_clients_read_what_to_watch_from_standard_input() {
 }
 
 #[test]
-fn a_watch_continues_on_another_server_without_a_gap_or_a_repetition() {
+fn a_watch_fails_over_without_gaps_or_duplicates() {
     let host = address();
     let mut node = Node::start(&host);
     let relays = [(); 2].map(|()| Relay::start(&endpoint(&host)));
@@ -286,14 +286,14 @@ fn a_watch_continues_on_another_server_without_a_gap_or_a_repetition() {
     for number in 1..=40 {
         run(&node_endpoint, &format!("put k {number}"));
         if number % 5 == 0 {
-            // Only one relay is open at a time. Here the watch has to change to the other one.
+            // Only one relay is open at a time. This forces the watch over to the other one.
             let (opened, closed) = (&relays[number / 5 % 2], &relays[(number / 5 + 1) % 2]);
             opened.restore();
             closed.cut();
         }
         if number == 20 {
-            node.process.kill().expect("it runs");
-            node.process.start().expect("it starts again");
+            node.process.kill().expect("kill node");
+            node.process.start().expect("restart node");
         }
     }
     watch.wait_for("k\n40\n");
@@ -302,7 +302,7 @@ fn a_watch_continues_on_another_server_without_a_gap_or_a_repetition() {
 }
 
 #[test]
-fn a_watch_says_that_its_next_changes_were_compacted() {
+fn a_watch_reports_that_its_next_changes_were_compacted() {
     let host = address();
     let _node = Node::start(&host);
     let (node, relay) = (endpoint(&host), Relay::start(&endpoint(&host)));
@@ -325,7 +325,7 @@ fn a_watch_says_that_its_next_changes_were_compacted() {
 
 /// The id of a lease in the output of `lease grant`.
 fn granted(output: &str) -> String {
-    output.split(' ').nth(1).expect("lease ID granted").to_owned()
+    output.split(' ').nth(1).expect("lease ID in output").to_owned()
 }
 
 #[test]
@@ -336,7 +336,7 @@ fn a_lease_is_renewed_until_it_is_revoked() {
     let outcomes = clients().map(|client| {
         let lease = granted(&run(&node, "lease grant 2"));
         let mut renewal = Running::start(&client, &node, &format!("lease keep-alive {lease}"));
-        // After four renewals the lease would have expired without them.
+        // Four renewals take as long as the TTL, so the lease would otherwise have expired.
         let line = format!("lease {lease} keepalived with TTL(2)\n");
         renewal.wait_for(&line.repeat(4));
         run(&node, &format!("lease revoke {lease}"));
@@ -407,7 +407,7 @@ fn a_signal_reaches_the_command_that_holds_a_lock() {
 }
 
 #[test]
-fn the_clients_elect_one_leader_and_see_the_same() {
+fn the_clients_elect_and_observe_the_same_leader() {
     let host = address();
     let _node = Node::start(&host);
     let node = endpoint(&host);
@@ -425,7 +425,7 @@ fn the_clients_elect_one_leader_and_see_the_same() {
     observers.iter_mut().for_each(|observer| observer.wait_for("bob\n"));
 
     // A leader may publish another value.
-    let key = second.output().lines().next().expect("the key").to_owned();
+    let key = second.output().lines().next().expect("key in output").to_owned();
     run(&node, &format!("put {key} eve"));
     observers.iter_mut().for_each(|observer| observer.wait_for("eve\n"));
     assert_eq!(second.stop(Signal::INT), Some(0), "{}", second.errors());
@@ -459,12 +459,12 @@ fn a_mirror_survives_failures_and_compactions() {
 
     // Both nodes restart.
     for node in [&mut source_node, &mut destination_node] {
-        node.process.kill().expect("it runs");
+        node.process.kill().expect("kill node");
     }
-    source_node.process.start().expect("it starts again");
+    source_node.process.start().expect("restart node");
     run(&source, "put a/new 3 --command-timeout 60s");
     run(&source, "del a/old");
-    destination_node.process.start().expect("it starts again");
+    destination_node.process.start().expect("restart node");
     copied("b/new 3 b/own 1");
 
     // The mirror misses a deletion, and cannot read it later, since the revision is compacted.
@@ -475,7 +475,7 @@ fn a_mirror_survives_failures_and_compactions() {
     run(&source, "put a/last 5");
     let revision = run(&source, "put a/last 6 -w fields");
     let revision = revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    run(&source, &format!("compaction {}", revision.expect("the revision")));
+    run(&source, &format!("compaction {}", revision.expect("revision in output")));
     relay.restore();
     copied("b/last 6 b/new 3 b/own 1");
 }
@@ -494,11 +494,11 @@ fn put_many(node: &str, keys: usize) {
 }
 
 #[test]
-fn a_mirror_begins_again_after_a_compaction_during_the_copy() {
+fn a_mirror_restarts_after_a_compaction_during_the_copy() {
     let host = address();
     let _node = Node::start(&host);
     let (node, relay) = (endpoint(&host), Relay::start(&endpoint(&host)));
-    // One more than the mirror reads at once.
+    // One more than the mirror's page size.
     put_many(&node, 1001);
     relay.cut();
     let line =
@@ -508,7 +508,7 @@ fn a_mirror_begins_again_after_a_compaction_during_the_copy() {
     run(&node, "del a/0000 a/0900");
     let revision = run(&node, "put a/last 1 -w fields");
     let revision = revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    run(&node, &format!("compaction {}", revision.expect("the revision")));
+    run(&node, &format!("compaction {}", revision.expect("revision in output")));
     relay.restore();
     let keys =
         |prefix| run(&node, &format!("get {prefix} --prefix --keys-only")).replace(prefix, "");
@@ -524,65 +524,65 @@ struct SlowConnection {
     client: TcpStream,
     node: TcpStream,
     /// Everything that the node has sent.
-    answers: Vec<u8>,
+    responses: Vec<u8>,
 }
 
 impl SlowConnection {
     fn new(client: TcpStream, node: &str) -> SlowConnection {
-        let node = TcpStream::connect(node).expect("the node runs");
+        let node = TcpStream::connect(node).expect("connect to node");
         for stream in [&client, &node] {
-            stream.set_read_timeout(Some(POLL_INTERVAL)).expect("it is not zero");
+            stream.set_read_timeout(Some(POLL_INTERVAL)).expect("set read timeout");
         }
-        SlowConnection { client, node, answers: Vec::new() }
+        SlowConnection { client, node, responses: Vec::new() }
     }
 
-    /// Forwards requests and answers until this many requests are answered.
+    /// Forwards traffic until this many requests have completed.
     fn forward(&mut self, requests: usize) {
-        wait_until("the answer", || {
+        wait_until("the response", || {
             let sent = read_some(&mut self.client);
-            self.node.write_all(&sent).expect("the node runs");
-            let answers = self.receive();
-            self.client.write_all(&answers).expect("the client runs");
-            self.answered() == requests
+            self.node.write_all(&sent).expect("write to node");
+            let responses = self.receive();
+            self.client.write_all(&responses).expect("write to client");
+            self.completed() == requests
         });
     }
 
-    /// Sends what the client has sent before it closed the connection, except that it has cancelled
-    /// the requests. Waits until this many requests are answered.
+    /// Delivers the requests that the client sent before it disconnected, but not their
+    /// cancellations. Waits until this many requests have completed.
     fn send_late(mut self, requests: usize) {
-        self.client.set_read_timeout(None).expect("it is open");
+        self.client.set_read_timeout(None).expect("clear read timeout");
         let mut sent = Vec::new();
         // An error means that the client has closed the connection.
         let _ = self.client.read_to_end(&mut sent);
         let is_request = |frame: &&[u8]| matches!(frame[3], DATA | HEADERS);
         let late: Vec<&[u8]> = frames(&sent).filter(is_request).collect();
-        self.node.write_all(&late.concat()).expect("the node runs");
-        wait_until("the late answer", || {
+        self.node.write_all(&late.concat()).expect("write to node");
+        wait_until("the late response", || {
             self.receive();
-            self.answered() == requests
+            self.completed() == requests
         });
     }
 
     fn receive(&mut self) -> Vec<u8> {
         let received = read_some(&mut self.node);
-        self.answers.extend_from_slice(&received);
+        self.responses.extend_from_slice(&received);
         received
     }
 
-    /// The number of complete answers.
-    fn answered(&self) -> usize {
-        frames(&self.answers)
+    /// The number of complete responses.
+    fn completed(&self) -> usize {
+        frames(&self.responses)
             .filter(|frame| frame[3] == HEADERS && frame[4] & END_STREAM > 0)
             .count()
     }
 }
 
-/// Types of frames in HTTP/2, and a flag.
+/// HTTP/2 frame types, and a flag.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const END_STREAM: u8 = 1;
 
-/// The complete frames of HTTP/2. Each begins with its length, its type and its flags.
+/// Splits bytes into complete HTTP/2 frames. Each starts with its length, type and flags.
 fn frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = u32::from_be_bytes([0, *bytes.first()?, *bytes.get(1)?, *bytes.get(2)?]);
@@ -597,7 +597,7 @@ fn read_some(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = vec![0; 64 * 1024];
     let length = match stream.read(&mut bytes) {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => 0,
-        length => length.expect("it is open"),
+        length => length.expect("read from socket"),
     };
     bytes.truncate(length);
     bytes
@@ -609,22 +609,22 @@ fn a_late_transaction_of_a_mirror_changes_nothing() {
     let _node = Node::start(&host);
     let node = endpoint(&host);
     run(&node, "put a/old 1");
-    let listener = TcpListener::bind((address(), 2379)).expect("the address is this test's");
-    let slow = listener.local_addr().expect("it is bound");
+    let listener = TcpListener::bind((address(), 2379)).expect("bind test address");
+    let slow = listener.local_addr().expect("get local address");
     let line = format!("--command-timeout 1s make-mirror --prefix a/ --dest-prefix b/ {slow}");
     let _mirror = Running::start(&kvctl(), &node, &line);
     let copy = || run(&node, "get b/ --prefix").replace('\n', " ");
     let copied = |expected| wait_until("the copy", || copy() == expected);
-    let (client, _) = listener.accept().expect("the mirror connects");
+    let (client, _) = listener.accept().expect("accept mirror");
     let mut first = SlowConnection::new(client, &node);
-    // It looks for a key at the destination, and copies the first one.
+    // The mirror looks for a key at the destination, then copies the first key.
     first.forward(2);
     copied("b/old 1 ");
 
-    // This change stays on the way. The mirror copies it again, on another connection.
+    // This change is held in flight. The mirror retries it on another connection.
     run(&node, "put a/new 2");
-    let (client, _) = listener.accept().expect("the mirror connects again");
-    let second = TcpStream::connect(&node).expect("the node runs");
+    let (client, _) = listener.accept().expect("accept mirror's reconnect");
+    let second = TcpStream::connect(&node).expect("connect to node");
     let _second = [forward(&client, &second), forward(&second, &client)];
     copied("b/new 2 b/old 1 ");
     run(&node, "del a/new");

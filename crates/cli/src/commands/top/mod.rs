@@ -1,8 +1,7 @@
-//! `top`: shows what the members of a cluster do, and which prefixes of keys take the most space
-//! and get the most writes.
+//! `top`: shows the activity of each member, and which key prefixes take the most space and writes.
 //!
 //! ```text
-//!   a server ═ answers ═▶ poll ─▶ Rates ─▶ View ─▶ the terminal, or text, or JSON
+//!   a server ═ samples ═▶ poll ─▶ Rates ─▶ View ─▶ the terminal, or text, or JSON
 //!                                   keys ─▶
 //! ```
 
@@ -23,7 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
-use super::process::EndSignals;
+use super::process::ShutdownSignals;
 use crate::args::{Globals, TopArgs};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
@@ -33,17 +32,17 @@ use crate::terminal;
 use rates::{Cluster, MemberView, PrefixView, Quantiles, Rates, Recent};
 use view::View;
 
-/// The width of the text if it is not written to a terminal.
+/// The output width when stdout is not a terminal.
 const TEXT_WIDTH: u16 = 160;
-/// The shortest interval between two answers.
+/// The minimum polling interval.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// The most levels of prefixes.
+/// The maximum prefix depth.
 const MAX_DEPTH: u32 = 8;
 
-/// Shows the view until the user ends it, or prints it once.
+/// Shows the view until the user quits, or prints it once.
 ///
 /// # Errors
-/// No server answers, or it is no Balsa. Later failures are shown in the view.
+/// No server responds, or the server is not Balsa. Later failures are shown in the view.
 pub async fn run(globals: &Globals, args: &TopArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     let format = settings.output.format;
@@ -60,27 +59,29 @@ pub async fn run(globals: &Globals, args: &TopArgs) -> Result<(), Failure> {
     show(&settings, interval, depth).await
 }
 
-/// The answers of one server.
-struct Answer {
+/// The responses to one poll.
+struct Sample {
     members: MembersResponse,
     prefixes: PrefixesResponse,
 }
 
-/// Asks a server about the cluster.
-async fn ask(servers: &mut Servers, depth: u32) -> Result<Answer, Failure> {
-    let asked = servers.request(RequestKind::Read, async |connection| {
+/// Polls a server once.
+async fn fetch_sample(servers: &mut Servers, depth: u32) -> Result<Sample, Failure> {
+    let fetched = servers.request(RequestKind::Read, async |connection| {
         let mut client = MonitorClient::new(connection);
-        let members = client.members(MembersRequest {}).await.map_err(rejected)?.into_inner();
-        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(rejected)?;
-        Ok(Answer { members, prefixes: prefixes.into_inner() })
+        let members = client.members(MembersRequest {}).await.map_err(to_failure)?.into_inner();
+        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(to_failure)?;
+        Ok(Sample { members, prefixes: prefixes.into_inner() })
     });
-    asked.await
+    fetched.await
 }
 
-fn rejected(status: Status) -> Failure {
+fn to_failure(status: Status) -> Failure {
     match status.code() {
-        Code::Unimplemented => Failure::new(Exit::Error, "the server is no Balsa, or an older one")
-            .with_hint("`kvctl endpoint status` shows the state of any server"),
+        Code::Unimplemented => {
+            Failure::new(Exit::Error, "the server is not Balsa, or is an older version")
+                .with_hint("`kvctl endpoint status` shows the state of any server")
+        }
         _ => status.into(),
     }
 }
@@ -90,59 +91,58 @@ async fn print_once(settings: &Settings, interval: Duration, depth: u32) -> Resu
     let mut servers = Servers::new(settings, &settings.endpoints)?;
     let deadline = Instant::now() + settings.command_timeout;
     let mut rates = Rates::default();
-    rates.update(ask(&mut servers, depth).await?.members);
-    let answer = loop {
+    rates.update(fetch_sample(&mut servers, depth).await?.members);
+    let sample = loop {
         sleep(interval).await;
-        let answer = ask(&mut servers, depth).await?;
-        // The server counts the space when it is asked for the first time.
-        if answer.prefixes.space.is_some() || Instant::now() >= deadline {
-            break answer;
+        let sample = fetch_sample(&mut servers, depth).await?;
+        // The server starts measuring space on the first request.
+        if sample.prefixes.space.is_some() || Instant::now() >= deadline {
+            break sample;
         }
     };
-    let cluster = rates.update(answer.members);
+    let cluster = rates.update(sample.members);
     if settings.output.format == Format::Json {
-        return terminal::print(format!("{}\n", to_json(&cluster, &answer.prefixes)).as_bytes());
+        return terminal::print(format!("{}\n", to_json(&cluster, &sample.prefixes)).as_bytes());
     }
     let width = crossterm::terminal::size().ok().filter(|_| io::stdout().is_terminal());
     let width = width.map_or(TEXT_WIDTH, |(width, _)| width);
-    let (cluster, prefixes) = (Some(cluster), Some(answer.prefixes));
+    let (cluster, prefixes) = (Some(cluster), Some(sample.prefixes));
     let view = View { cluster, prefixes, depth, ..View::default() };
     terminal::print(view.to_text(width).as_bytes())
 }
 
-/// Shows the view on the terminal until the user ends it.
+/// Shows the view on the terminal until the user quits.
 async fn show(settings: &Settings, interval: Duration, depth: u32) -> Result<(), Failure> {
     let servers = Servers::new(settings, &settings.endpoints)?;
-    let mut signals = EndSignals::receive()?;
-    let (sender, answers) = mpsc::channel(1);
-    let (depth, depth_to_ask) = watch::channel(depth);
+    let mut signals = ShutdownSignals::receive()?;
+    let (sender, samples) = mpsc::channel(1);
+    let (depth, wanted_depth) = watch::channel(depth);
     let mut screen = Screen::open()?;
     tokio::select! {
-        ended = screen.run(answers, &depth, interval) => ended,
-        failure = poll(servers, interval, depth_to_ask, sender) => Err(failure),
+        ended = screen.run(samples, &depth, interval) => ended,
+        failure = poll(servers, interval, wanted_depth, sender) => Err(failure),
         _ = signals.next() => Ok(()),
     }
 }
 
-/// Asks for the view at an interval. Returns only if the first answer is an error that every server
-/// would return.
+/// Polls at an interval. Returns only if a non-retryable error precedes the first response.
 async fn poll(
     mut servers: Servers,
     interval: Duration,
     mut depth: watch::Receiver<u32>,
-    answers: mpsc::Sender<Result<Answer, Failure>>,
+    samples: mpsc::Sender<Result<Sample, Failure>>,
 ) -> Failure {
-    let mut has_answered = false;
+    let mut has_responded = false;
     loop {
         let next = Instant::now() + interval;
-        let asked = *depth.borrow_and_update();
-        let answer = ask(&mut servers, asked).await;
-        match answer {
-            Err(failure) if !has_answered && failure.retry == Retry::Never => return failure,
-            answer => {
-                has_answered |= answer.is_ok();
-                // The receiver exists as long as this runs.
-                let _ = answers.send(answer).await;
+        let current_depth = *depth.borrow_and_update();
+        let sample = fetch_sample(&mut servers, current_depth).await;
+        match sample {
+            Err(failure) if !has_responded && failure.retry == Retry::Never => return failure,
+            sample => {
+                has_responded |= sample.is_ok();
+                // The receiver outlives this future.
+                let _ = samples.send(sample).await;
             }
         }
         tokio::select! {
@@ -152,8 +152,8 @@ async fn poll(
     }
 }
 
-/// The terminal while the view is shown. It is restored when this is dropped, and by a hook before
-/// a panic is printed.
+/// The terminal while the view is shown. It is restored on drop, and by a panic hook before the
+/// panic message is printed.
 struct Screen(DefaultTerminal);
 
 impl Screen {
@@ -167,34 +167,34 @@ impl Screen {
         }
     }
 
-    /// Draws the view whenever something changes. Returns when the user ends it.
+    /// Redraws the view whenever something changes. Returns when the user quits.
     async fn run(
         &mut self,
-        mut answers: mpsc::Receiver<Result<Answer, Failure>>,
+        mut samples: mpsc::Receiver<Result<Sample, Failure>>,
         depth: &watch::Sender<u32>,
         interval: Duration,
     ) -> Result<(), Failure> {
         let mut events = terminal_events()?;
         let mut rates = Rates::default();
         let mut view = View { is_live: true, ..View::default() };
-        let (mut answered, mut last_failure) = (Instant::now(), None::<Failure>);
+        let (mut sampled_at, mut last_failure) = (Instant::now(), None::<Failure>);
         loop {
             view.depth = *depth.borrow();
-            let age = answered.elapsed();
+            let age = sampled_at.elapsed();
             let is_late = age > 2 * interval + Duration::from_secs(1);
             view.failure = (is_late || last_failure.is_some()).then(|| {
                 let why = last_failure.as_ref().map_or("the servers are slow", reason);
-                format!("no answer for {}: {why}", view::seconds(age))
+                format!("no response for {}: {why}", view::seconds(age))
             });
             self.0
                 .draw(|frame| frame.render_widget(&view, frame.area()))
                 .map_err(|e| failed(&e))?;
             tokio::select! {
-                Some(answer) = answers.recv() => match answer {
-                    Ok(answer) => {
-                        view.cluster = Some(rates.update(answer.members));
-                        view.prefixes = Some(answer.prefixes);
-                        (answered, last_failure) = (Instant::now(), None);
+                Some(sample) = samples.recv() => match sample {
+                    Ok(sample) => {
+                        view.cluster = Some(rates.update(sample.members));
+                        view.prefixes = Some(sample.prefixes);
+                        (sampled_at, last_failure) = (Instant::now(), None);
                     }
                     Err(failure) => last_failure = Some(failure),
                 },
@@ -212,19 +212,19 @@ impl Screen {
                             None => {}
                         }
                     }
-                    // Such as a new size of the terminal.
+                    // For example, a resize.
                     Some(_) => {}
                     // The terminal is gone.
                     None => return Ok(()),
                 },
-                // The age of the last answer grows.
+                // Refresh the age of the last response.
                 () = sleep(Duration::from_secs(1)) => {}
             }
         }
     }
 }
 
-/// Why there is no answer. If no server could be reached, only the hint says why.
+/// Why there is no response. If no server was reachable, only the hint gives the cause.
 fn reason(failure: &Failure) -> &str {
     let is_timeout = failure.message == Failure::deadline().message;
     failure.hint.as_deref().filter(|_| is_timeout).unwrap_or(failure.message())
@@ -232,15 +232,15 @@ fn reason(failure: &Failure) -> &str {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // After a panic, its hook has done it, and the message must stay.
+        // After a panic, the hook has restored the terminal, and the message must stay visible.
         if !std::thread::panicking() {
             ratatui::restore();
         }
     }
 }
 
-/// Reads the events of the terminal on a thread of its own, since that blocks. The thread ends with
-/// the process.
+/// Reads terminal events on a dedicated thread, since reads block. The thread lives until the
+/// process exits.
 fn terminal_events() -> Result<mpsc::Receiver<Event>, Failure> {
     let (sender, events) = mpsc::channel(16);
     let read = move || {
@@ -254,7 +254,7 @@ fn terminal_events() -> Result<mpsc::Receiver<Event>, Failure> {
 }
 
 fn failed(error: &io::Error) -> Failure {
-    Failure::new(Exit::Error, format!("the terminal cannot be used: {error}"))
+    Failure::new(Exit::Error, format!("cannot use the terminal: {error}"))
         .with_hint("--once prints the view without a terminal")
 }
 
@@ -278,7 +278,7 @@ fn action(key: KeyEvent) -> Option<Action> {
     }
 }
 
-/// The view for programs. A number that is not known is `null`.
+/// The view as JSON. Unknown numbers are `null`.
 fn to_json(cluster: &Cluster, prefixes: &PrefixesResponse) -> Value {
     let usage = |name: &'static str| move |view: PrefixView| json!({ "prefix": view.prefix, "keys": view.keys, name: view.amount, "part": view.part });
     let space = rates::space(prefixes).into_iter().map(usage("bytes"));

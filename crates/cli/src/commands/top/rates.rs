@@ -1,4 +1,4 @@
-//! What the members did between two answers, computed from their counts.
+//! Computes each member's rates and latencies from its counters in two consecutive polls.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,21 @@ pub struct Rates {
     earlier: BTreeMap<u64, MemberStatus>,
 }
 
-/// The cluster, as one answer shows it.
+/// The cluster as of one poll.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cluster {
     pub id: u64,
-    /// In the order of the members' ids.
+    /// Sorted by member ID.
     pub members: Vec<MemberView>,
 }
 
-/// A member and what it does.
+/// A member and its activity.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberView {
     pub id: u64,
     pub name: String,
     pub alarms: Vec<String>,
-    /// Its last status, or why it did not answer.
+    /// Its last status, or why it did not respond.
     pub status: Result<StatusView, String>,
 }
 
@@ -43,25 +43,25 @@ pub struct StatusView {
     pub state_bytes: u64,
     pub quota_bytes: u64,
     pub free_disk_bytes: Option<u64>,
-    /// `None` if there is no earlier answer of the same process.
+    /// `None` if there is no earlier sample from the same process.
     pub recent: Option<Recent>,
 }
 
-/// What a member did since its last answer: numbers per second, and durations.
+/// A member's rates (per second) and latencies since the previous poll.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recent {
     pub writes: f64,
     pub reads: f64,
     pub received_bytes: f64,
     pub sent_bytes: f64,
-    /// Revisions that it has applied, whichever member their client used.
+    /// Revisions applied by this member, whichever member received the writes.
     pub revisions: f64,
     pub write_time: Option<Quantiles>,
     pub read_time: Option<Quantiles>,
     pub sync_time: Option<Quantiles>,
 }
 
-/// Half of all durations, and 99 of 100, are not longer than these, in microseconds.
+/// The p50 and p99 latencies, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quantiles {
     pub p50: u64,
@@ -69,17 +69,17 @@ pub struct Quantiles {
 }
 
 impl Rates {
-    /// Compares an answer with the earlier ones.
-    pub fn update(&mut self, answer: MembersResponse) -> Cluster {
-        let statuses = answer.members.iter().filter_map(|member| member.status.as_ref());
+    /// Compares a response with the previous ones.
+    pub fn update(&mut self, response: MembersResponse) -> Cluster {
+        let statuses = response.members.iter().filter_map(|member| member.status.as_ref());
         let leader = statuses.filter(|status| status.role() == Role::Leader);
-        // An earlier leader may not know yet that there is another one.
+        // A deposed leader may not know yet that it has been replaced.
         let leader = leader.max_by_key(|status| status.term).map(|status| status.commit_index);
-        let members = answer.members.into_iter().map(|member| self.member(member, leader));
+        let members = response.members.into_iter().map(|member| self.member(member, leader));
         let mut members: Vec<MemberView> = members.collect();
         members.sort_by_key(|member| member.id);
         self.earlier.retain(|id, _| members.iter().any(|member| member.id == *id));
-        Cluster { id: answer.cluster, members }
+        Cluster { id: response.cluster, members }
     }
 
     fn member(&mut self, member: Member, committed: Option<u64>) -> MemberView {
@@ -103,7 +103,7 @@ impl Rates {
     }
 }
 
-/// What a member did between two of its answers. `None` if it was started again in between.
+/// A member's activity between two samples. `None` if it restarted in between.
 fn recent(earlier: &MemberStatus, now: &MemberStatus) -> Option<Recent> {
     let micros = now.uptime_us.checked_sub(earlier.uptime_us).filter(|micros| *micros > 0)?;
     let rate = |count: u64| count as f64 * 1e6 / micros as f64;
@@ -123,7 +123,7 @@ fn recent(earlier: &MemberStatus, now: &MemberStatus) -> Option<Recent> {
     })
 }
 
-/// The durations that were added to a histogram: the number for each bucket.
+/// The per-bucket counts added to a histogram between two samples.
 fn new_durations(earlier: Option<&Durations>, now: Option<&Durations>) -> BTreeMap<u64, u64> {
     let buckets = |durations: Option<&Durations>| -> BTreeMap<u64, u64> {
         let buckets = durations.map(|durations| durations.buckets.as_slice()).unwrap_or_default();
@@ -154,46 +154,46 @@ fn quantiles(buckets: &BTreeMap<u64, u64>) -> Option<Quantiles> {
 }
 
 impl Cluster {
-    /// The leader, if it answered.
+    /// The leader, if it responded.
     pub fn leader(&self) -> Option<(&MemberView, &StatusView)> {
-        let leaders = self.answers().filter(|(_, status)| status.role == Role::Leader);
+        let leaders = self.responding().filter(|(_, status)| status.role == Role::Leader);
         leaders.max_by_key(|(_, status)| status.term)
     }
 
-    /// The members that answered.
-    pub fn answers(&self) -> impl Iterator<Item = (&MemberView, &StatusView)> {
+    /// The members that responded.
+    pub fn responding(&self) -> impl Iterator<Item = (&MemberView, &StatusView)> {
         self.members.iter().filter_map(|member| Some((member, member.status.as_ref().ok()?)))
     }
 
-    /// How many revisions the cluster writes in a second.
+    /// The cluster's write rate, in revisions per second.
     pub fn revisions(&self) -> Option<f64> {
-        let first = self.leader().or_else(|| self.answers().next());
+        let first = self.leader().or_else(|| self.responding().next());
         Some(first?.1.recent.as_ref()?.revisions)
     }
 }
 
-/// A prefix with its part of everything.
+/// A prefix and its share of the total.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PrefixView {
-    /// Without characters that a terminal would execute.
+    /// With terminal control characters escaped.
     pub prefix: String,
     pub keys: u64,
-    /// The size of the keys in bytes, or their changes in a second (`None` if unknown).
+    /// The size of the keys in bytes, or their changes per second (`None` if unknown).
     pub amount: Option<f64>,
-    /// The part of everything, from 0 to 1.
+    /// The share of the total, from 0 to 1.
     pub part: f64,
 }
 
 /// The prefixes that take the most space.
-pub fn space(answer: &PrefixesResponse) -> Vec<PrefixView> {
-    let Some(space) = &answer.space else { return Vec::new() };
+pub fn space(response: &PrefixesResponse) -> Vec<PrefixView> {
+    let Some(space) = &response.space else { return Vec::new() };
     views(&space.prefixes, space.bytes, |bytes| Some(bytes as f64))
 }
 
-/// The prefixes that get the most writes. `revisions` is how many the cluster writes in a second.
-/// The rates assume that the newest changes are as those before them.
-pub fn writes(answer: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
-    let Some(writes) = &answer.writes else { return Vec::new() };
+/// The prefixes that get the most writes. `revisions` is the cluster's revisions per second. The
+/// rates assume that the current writes are distributed like the sampled ones.
+pub fn writes(response: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
+    let Some(writes) = &response.writes else { return Vec::new() };
     let counted = (writes.last_revision - writes.first_revision + 1) as f64;
     let rate = |changes| revisions.map(|revisions| changes as f64 / counted * revisions);
     views(&writes.prefixes, writes.changes, rate)
@@ -209,7 +209,7 @@ fn views(prefixes: &[Prefix], all: u64, amount: impl Fn(u64) -> Option<f64>) -> 
     prefixes.iter().map(view).collect()
 }
 
-/// The text of a key. What is not printable or not UTF-8 is escaped.
+/// Formats a key, escaping unprintable characters and invalid UTF-8.
 fn printable(key: &[u8]) -> String {
     let mut text = String::new();
     for chunk in key.utf8_chunks() {
@@ -235,17 +235,17 @@ mod tests {
         Some(Durations { buckets: buckets.iter().map(bucket).collect() })
     }
 
-    fn answer(status: MemberStatus) -> MembersResponse {
+    fn response(status: MemberStatus) -> MembersResponse {
         let member = Member { id: 1, status: Some(status), ..Member::default() };
         MembersResponse { members: vec![member], ..MembersResponse::default() }
     }
 
     fn recent_of(cluster: &Cluster) -> Option<&Recent> {
-        cluster.members[0].status.as_ref().expect("it answered").recent.as_ref()
+        cluster.members[0].status.as_ref().expect("member has a status").recent.as_ref()
     }
 
     #[test]
-    fn rates_are_computed_from_two_answers() {
+    fn rates_are_computed_from_two_samples() {
         let mut rates = Rates::default();
         let first = MemberStatus {
             uptime_us: 1_000_000,
@@ -254,7 +254,7 @@ mod tests {
             writes: durations(&[(200, 5)]),
             ..MemberStatus::default()
         };
-        assert_eq!(recent_of(&rates.update(answer(first.clone()))), None);
+        assert_eq!(recent_of(&rates.update(response(first.clone()))), None);
         let second = MemberStatus {
             uptime_us: 3_000_000,
             revision: 210,
@@ -262,17 +262,17 @@ mod tests {
             writes: durations(&[(100, 98), (200, 6), (900, 1)]),
             ..MemberStatus::default()
         };
-        let cluster = rates.update(answer(second));
-        let recent = recent_of(&cluster).expect("there are two answers");
+        let cluster = rates.update(response(second));
+        let recent = recent_of(&cluster).expect("rates after two samples");
         assert_eq!((recent.writes, recent.revisions, recent.sent_bytes), (50.0, 100.0, 100.0));
         assert_eq!(recent.write_time, Some(Quantiles { p50: 100, p99: 200 }));
         assert_eq!((recent.reads, recent.read_time), (0.0, None));
         let restarted = MemberStatus { uptime_us: 5, ..first };
-        assert_eq!(recent_of(&rates.update(answer(restarted))), None);
+        assert_eq!(recent_of(&rates.update(response(restarted))), None);
     }
 
     #[test]
-    fn the_lag_is_that_behind_the_newest_leader() {
+    fn lag_is_measured_against_the_newest_leader() {
         let member = |id, role: Role, term, commit_index, applied_index| Member {
             id,
             status: Some(MemberStatus {
@@ -291,11 +291,11 @@ mod tests {
             member(1, Role::Follower, 8, 70, 60),
             gone,
         ];
-        let answer = MembersResponse { members, ..MembersResponse::default() };
-        let cluster = Rates::default().update(answer);
-        let lags: Vec<_> = cluster.answers().map(|(member, it)| (member.id, it.lag)).collect();
+        let response = MembersResponse { members, ..MembersResponse::default() };
+        let cluster = Rates::default().update(response);
+        let lags: Vec<_> = cluster.responding().map(|(member, it)| (member.id, it.lag)).collect();
         assert_eq!(lags, [(1, Some(40)), (2, Some(1)), (3, Some(10))]);
-        assert_eq!(cluster.leader().expect("there is one").0.id, 2);
+        assert_eq!(cluster.leader().expect("cluster has a leader").0.id, 2);
         assert_eq!(cluster.members[3].status, Err("gone".to_owned()));
     }
 

@@ -22,24 +22,24 @@ use ratatui::widgets::{Cell, Row, Table, Widget};
 use super::rates::{Cluster, MemberView, PrefixView, Quantiles, Recent, StatusView, space, writes};
 use crate::go::format_size;
 
-/// How the prefixes are chosen, for people.
-pub const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of everything is \
-                               divided into the next ones.";
+/// Explains to the user how prefixes are chosen.
+pub const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of the total is \
+                               split at the next level.";
 
 /// What is shown.
 #[derive(Default)]
 pub struct View {
-    /// The last answer about the members.
+    /// The latest state of the members.
     pub cluster: Option<Cluster>,
-    /// The last answer about prefixes.
+    /// The latest prefix statistics.
     pub prefixes: Option<PrefixesResponse>,
-    /// Why there is no newer answer, and how old the last one is.
+    /// Why the data is stale, and how old it is.
     pub failure: Option<String>,
     /// The order of the members.
     pub order: Order,
     /// How many levels of prefixes are shown.
     pub depth: u32,
-    /// Whether keys are read, so that they are explained.
+    /// Whether the view is interactive, and so lists its key bindings.
     pub is_live: bool,
 }
 
@@ -49,16 +49,16 @@ pub enum Order {
     /// By name.
     #[default]
     Name,
-    /// The one that is most behind first.
+    /// Largest lag first.
     Lag,
-    /// The one with the most writes first.
+    /// Most writes first.
     Writes,
-    /// The one with the most reads first.
+    /// Most reads first.
     Reads,
 }
 
 impl Order {
-    /// The next order, for a key that changes it.
+    /// The next order in the cycle.
     pub fn next(self) -> Order {
         match self {
             Order::Name => Order::Lag,
@@ -93,7 +93,7 @@ impl Order {
     }
 }
 
-/// A column of the members. Those that do not fit at the right are left out.
+/// A column of the member table. Columns that do not fit are dropped from the right.
 struct Column {
     title: &'static str,
     width: u16,
@@ -115,9 +115,9 @@ const COLUMNS: [Column; 12] = [
     Column { title: "TERM", width: 5, cell: |status| status.term.to_string() },
 ];
 
-/// The width of the names of members.
+/// The width of the member name column.
 const NAME_WIDTH: u16 = 14;
-/// From this width on, the lists of prefixes are beside each other.
+/// The minimum width at which the prefix tables are side by side.
 const WIDE: u16 = 110;
 
 impl Widget for &View {
@@ -138,24 +138,24 @@ impl Widget for &View {
         self.members(cluster, members.width).render(members, buffer);
         lines(problems, notes, buffer);
         lines(foot, foot_area, buffer);
-        if let Some(answer) = &self.prefixes {
+        if let Some(response) = &self.prefixes {
             let parts = [Constraint::Fill(1), Constraint::Fill(1)];
             let [left, right] = match area.width >= WIDE {
                 true => Layout::horizontal(parts).spacing(3).areas(prefixes),
                 false => Layout::vertical(parts).areas(prefixes),
             };
-            space_table(answer).render(left, buffer);
-            writes_table(answer, cluster.revisions()).render(right, buffer);
+            space_table(response).render(left, buffer);
+            writes_table(response, cluster.revisions()).render(right, buffer);
         }
     }
 }
 
 impl View {
-    /// The view as text, as high as it needs to be.
+    /// Renders the view as text, with as many lines as it needs.
     pub fn to_text(&self, width: u16) -> String {
-        let lists = self.prefixes.as_ref().map_or(0, |answer| {
-            let space = answer.space.as_ref().map_or(0, |space| space.prefixes.len());
-            let writes = answer.writes.as_ref().map_or(0, |writes| writes.prefixes.len());
+        let lists = self.prefixes.as_ref().map_or(0, |response| {
+            let space = response.space.as_ref().map_or(0, |space| space.prefixes.len());
+            let writes = response.writes.as_ref().map_or(0, |writes| writes.prefixes.len());
             let highest = space.max(writes).min(TEXT_PREFIXES) + 3;
             if width >= WIDE { highest } else { 2 * highest }
         });
@@ -183,10 +183,10 @@ impl View {
         let mut spans = vec!["kvctl top  ".bold()];
         match &self.cluster {
             Some(cluster) => {
-                let (all, answers) = (cluster.members.len(), cluster.answers().count());
+                let (all, responding) = (cluster.members.len(), cluster.responding().count());
                 spans.push(format!("cluster {:x}  ", cluster.id).into());
-                let text = format!("{answers} of {all} members answer  ");
-                spans.push(if answers < all { text.red() } else { text.into() });
+                let text = format!("{responding} of {all} members up  ");
+                spans.push(if responding < all { text.red() } else { text.into() });
                 match cluster.leader() {
                     Some((leader, status)) => {
                         let (name, revision) = (name(leader), status.revision);
@@ -198,10 +198,10 @@ impl View {
                     spans.push(format!("{} revisions/s  ", number(revisions)).into());
                 }
             }
-            None if self.failure.is_none() => spans.push("waiting for an answer".into()),
+            None if self.failure.is_none() => spans.push("waiting for a response".into()),
             None => {}
         }
-        // What matters most must fit.
+        // The failure goes first, so that it is never cut off.
         if let Some(failure) = &self.failure {
             spans.insert(1, format!("{failure}  ").red().bold());
         }
@@ -225,7 +225,7 @@ impl View {
                 Ok(status) => {
                     cells.extend(columns.iter().map(|column| right((column.cell)(status))));
                 }
-                Err(_) => cells.push(right("no answer".to_owned()).style(Color::Red)),
+                Err(_) => cells.push(right("no reply".to_owned()).style(Color::Red)),
             }
             let leads = member.status.as_ref().is_ok_and(|status| status.role == Role::Leader);
             Row::new(cells).style(if leads { Style::new().bold() } else { Style::new() })
@@ -239,7 +239,7 @@ impl View {
 
     fn foot(&self) -> Vec<Line<'static>> {
         let keys = format!(
-            "q quit   s sort members: {}   + - levels of prefixes: {}",
+            "q quit   s sort members: {}   + - prefix depth: {}",
             self.order.name(),
             self.depth
         );
@@ -248,39 +248,39 @@ impl View {
     }
 }
 
-/// How many prefixes of a list the text has at most.
+/// The maximum number of prefixes per table in text output.
 const TEXT_PREFIXES: usize = 20;
 
-/// What an operator has to know about members, apart from numbers.
+/// Unresponsive members and alarms.
 fn problems(cluster: &Cluster) -> Vec<Line<'static>> {
     let mut problems = Vec::new();
     for member in &cluster.members {
         if let Err(failure) = &member.status {
-            problems.push(format!("{} does not answer: {failure}", name(member)));
+            problems.push(format!("{} is not responding: {failure}", name(member)));
         }
         for alarm in &member.alarms {
-            problems.push(format!("{} has the alarm {alarm}", name(member)));
+            problems.push(format!("{} has an active {alarm} alarm", name(member)));
         }
     }
     problems.into_iter().map(|problem| Line::from(problem).red()).collect()
 }
 
-fn space_table(answer: &PrefixesResponse) -> Table<'static> {
-    let title = match &answer.space {
+fn space_table(response: &PrefixesResponse) -> Table<'static> {
+    let title = match &response.space {
         Some(space) => format!(
             "SPACE BY PREFIX ({}, {} ago)",
             format_size(space.bytes),
             seconds(Duration::from_millis(space.age_ms))
         ),
-        None => "SPACE BY PREFIX (being counted)".to_owned(),
+        None => "SPACE BY PREFIX (measuring)".to_owned(),
     };
-    prefix_table(title, "SIZE", space(answer), |bytes| format_size(bytes as u64))
+    prefix_table(title, "SIZE", space(response), |bytes| format_size(bytes as u64))
 }
 
-fn writes_table(answer: &PrefixesResponse, revisions: Option<f64>) -> Table<'static> {
-    let changes = answer.writes.as_ref().map_or(0, |writes| writes.changes);
-    let title = format!("WRITES BY PREFIX (newest {changes})");
-    prefix_table(title, "WRITES/s", writes(answer, revisions), number)
+fn writes_table(response: &PrefixesResponse, revisions: Option<f64>) -> Table<'static> {
+    let changes = response.writes.as_ref().map_or(0, |writes| writes.changes);
+    let title = format!("WRITES BY PREFIX (last {changes})");
+    prefix_table(title, "WRITES/s", writes(response, revisions), number)
 }
 
 fn prefix_table(
@@ -295,9 +295,9 @@ fn prefix_table(
         let cells = [part, or_dash(view.amount, &format), number(view.keys as f64)].map(right);
         Row::new([Cell::from(prefix)].into_iter().chain(cells))
     };
-    let titles = ["PART", amount, "KEYS"].map(|title| right(title.to_owned()));
+    let titles = ["SHARE", amount, "KEYS"].map(|title| right(title.to_owned()));
     let titles = Row::new([Cell::from(title)].into_iter().chain(titles));
-    let widths = [Constraint::Fill(1), 4.into(), 8.into(), 6.into()];
+    let widths = [Constraint::Fill(1), 5.into(), 8.into(), 6.into()];
     Table::new(prefixes.into_iter().map(row), widths).header(titles.style(Style::new().reversed()))
 }
 
@@ -415,7 +415,7 @@ mod tests {
         };
         let mut full = member(2, "n2", Ok(follower));
         full.alarms.push("NOSPACE".to_owned());
-        let gone = Err("no answer within 1000 ms".to_owned());
+        let gone = Err("no response within 1000 ms".to_owned());
         let members = vec![member(0x1f, "", gone), full, member(3, "n3", Ok(leader))];
         let prefix =
             |prefix: &str, keys, amount| Prefix { prefix: prefix.to_owned().into(), keys, amount };
@@ -448,22 +448,22 @@ mod tests {
         }
     }
 
-    /// The golden file has the view on a wide and a narrow terminal. `UPDATE_GOLDENFILES=1` writes
-    /// it again.
+    /// The golden file holds the view on a wide and a narrow terminal. `UPDATE_GOLDENFILES=1`
+    /// rewrites it.
     #[test]
-    fn the_view_is_as_in_the_golden_file() {
-        let mut narrow = Terminal::new(TestBackend::new(80, 24)).expect("the size is valid");
+    fn the_view_matches_the_golden_file() {
+        let mut narrow = Terminal::new(TestBackend::new(80, 24)).expect("create test terminal");
         let mut view = view();
         let wide = view.to_text(160);
-        view.failure = Some("no answer for 3 s".to_owned());
+        view.failure = Some("no response for 3 s".to_owned());
         view.order = Order::Writes;
-        narrow.draw(|frame| frame.render_widget(&view, frame.area())).expect("it can be drawn");
+        narrow.draw(|frame| frame.render_widget(&view, frame.area())).expect("draw view");
         let drawn = format!("{wide}\n{}", narrow.backend());
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/commands/top/golden.txt");
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-            std::fs::write(&path, &drawn).expect("the golden file can be written");
+            std::fs::write(&path, &drawn).expect("write golden file");
         }
-        let golden = std::fs::read_to_string(&path).expect("the golden file exists");
+        let golden = std::fs::read_to_string(&path).expect("read golden file");
         assert!(drawn == golden, "{path:?} differs from:\n{drawn}");
     }
 
@@ -474,7 +474,7 @@ mod tests {
             let area = Rect::new(0, 0, width, height);
             view.render(area, &mut Buffer::empty(area));
         }
-        assert!(View::default().to_text(80).contains("waiting for an answer"));
+        assert!(View::default().to_text(80).contains("waiting for a response"));
     }
 
     #[test]

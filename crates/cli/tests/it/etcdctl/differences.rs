@@ -29,8 +29,8 @@ impl From<Output> for Outcome {
 
 /// Lines of standard error that only one of the clients has.
 const NO_COUNTERPART: &[(&str, &str)] = &[
-    ("{\"level\":\"warn\"", "the log of etcdctl's library, about its attempts and its environment"),
-    ("kvctl: ", "advice of kvctl, what to do about an error"),
+    ("{\"level\":\"warn\"", "etcdctl's client library logs its retries and its environment"),
+    ("kvctl: ", "kvctl's hints on what to do about an error"),
     ("\tdowngrade", "etcdctl suggests a command that kvctl does not have"),
 ];
 
@@ -86,7 +86,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr.contains("panic: bad value"),
         is_expected: |_, kvctl| kvctl.code == Some(0) || kvctl.code == Some(3),
-        why: "etcdctl panics on each comparison of a lease; kvctl supports it",
+        why: "etcdctl panics on every lease comparison; kvctl supports it",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr.contains("{\"level\":\"fatal\""),
@@ -101,7 +101,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.stdout.contains("\nAPI version: 3.")
                 && kvctl.stderr.is_empty()
         },
-        why: "each has its own version",
+        why: "the versions differ",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.code == Some(0) && etcdctl.stdout.contains("\nUsage:\n"),
@@ -110,7 +110,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.stdout.contains("Usage: kvctl")
                 && comparable_stderr(&kvctl.stderr).is_empty()
         },
-        why: "a help page describes its own program",
+        why: "the help pages differ",
     },
     KnownDifference {
         applies: |invocation, _| {
@@ -121,7 +121,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.code == Some(0)
                 && !kvctl.stdout.is_empty()
         },
-        why: "etcdctl prints only the header of a response about leases, or fails; kvctl prints it all",
+        why: "etcdctl prints only the header of a lease response, or fails; kvctl prints it all",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr == "Error: unknown consistency flag \"l\"\n",
@@ -145,7 +145,7 @@ pub fn granted_lease(invocation: &Invocation, outcome: &Outcome) -> Option<Strin
     Some(format!("{id:016x}"))
 }
 
-/// Replaces the id of a lease, which is random, in all its forms.
+/// Masks the random lease ID in all its representations.
 pub fn without_lease(lease: &str, outcome: Outcome) -> Outcome {
     let Ok(number @ 1..) = i64::from_str_radix(lease, 16) else { return outcome };
     let stdout = outcome.stdout.replace(lease, "LEASE").replace(&number.to_string(), "LEASE");
@@ -182,8 +182,8 @@ fn comparable(invocation: &Invocation, outcome: &Outcome) -> Outcome {
     }
 }
 
-/// Standard error without lines of only one client, without the client's own name, and without the
-/// text after `Usage:`, which differs between the programs.
+/// Normalizes stderr: drops lines that only one client prints, the client's name, and the text
+/// after `Usage:`, which differs between the clients.
 fn comparable_stderr(stderr: &str) -> String {
     let mut kept = String::new();
     let mut is_usage = false;
@@ -219,13 +219,13 @@ fn mask_varying(invocation: &Invocation, text: &str) -> String {
 
 /// Replaces the text after each occurrence of `before` with `_`, up to one of the end characters.
 fn mask_after(text: &str, before: &str, end_characters: &[char]) -> String {
-    let mut pieces = text.split(before);
-    let mut masked = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let end = piece.find(end_characters).unwrap_or(piece.len());
+    let mut parts = text.split(before);
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = part.find(end_characters).unwrap_or(part.len());
         masked.push_str(before);
         masked.push('_');
-        masked.push_str(&piece[end..]);
+        masked.push_str(&part[end..]);
     }
     masked
 }
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_logs_and_usage_are_not_compared() {
+    fn hints_logs_and_usage_are_not_compared() {
         let etcdctl = "{\"level\":\"warn\"}\nError: for \"etcdctl\"\nUsage:\n  etcdctl get\n\n";
         let kvctl = "Error: for \"kvctl\"\nkvctl: look there\nUsage: kvctl get\n";
         assert_eq!(comparable_stderr(etcdctl), comparable_stderr(kvctl));

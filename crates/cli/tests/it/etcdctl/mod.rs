@@ -24,25 +24,25 @@ use self::differences::Outcome;
 use crate::node::{self, Node};
 
 /// The list for clients only.
-const OF_CLIENTS: &str = include_str!("table.txt");
+const CLIENT_ONLY: &str = include_str!("table.txt");
 
 /// The maximum number of differences in the failure message.
 const SHOWN: usize = 30;
 
-/// The time limit of an invocation. It applies even if its own timeouts are longer.
+/// The time limit of an invocation, even if its timeout flags are longer.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The interval for checking whether an invocation has ended.
+/// How often an invocation is polled for exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[test]
-fn kvctl_prints_what_etcdctl_prints_for_the_commands_that_also_test_the_server() {
+fn kvctl_matches_etcdctl_on_the_shared_commands() {
     compare("crates/testkit/src/etcd/table.txt", SHARED_SCRIPT);
 }
 
 #[test]
-fn kvctl_prints_what_etcdctl_prints_for_the_commands_that_only_test_the_client() {
-    compare("crates/cli/tests/it/etcdctl/table.txt", OF_CLIENTS);
+fn kvctl_matches_etcdctl_on_the_client_only_commands() {
+    compare("crates/cli/tests/it/etcdctl/table.txt", CLIENT_ONLY);
 }
 
 fn compare(name: &str, list: &str) {
@@ -52,11 +52,11 @@ fn compare(name: &str, list: &str) {
     // The two nodes use the same address, one after the other, since the address is part of the
     // output.
     let host = node::address();
-    let of_etcdctl = run_all(&etcdctl, &host, &invocations);
-    let of_kvctl = run_all(&kvctl, &host, &invocations);
+    let expected = run_all(&etcdctl, &host, &invocations);
+    let actual = run_all(&kvctl, &host, &invocations);
 
     let mut found = Vec::new();
-    for ((invocation, etcdctl), kvctl) in invocations.iter().zip(&of_etcdctl).zip(&of_kvctl) {
+    for ((invocation, etcdctl), kvctl) in invocations.iter().zip(&expected).zip(&actual) {
         if let Err(difference) = differences::check(invocation, etcdctl, kvctl) {
             found.push(format!("{name}:{} {}\n{difference}", invocation.line, invocation.text));
         }
@@ -103,9 +103,9 @@ fn run(client: &Path, host: &str, lease: &str, invocation: &Invocation) -> Outco
     }
     command.args(invocation.words.iter().map(fill));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the client can be started");
-    let mut stdin = child.stdin.take().expect("is piped");
-    // If the client ends without reading its input, the pipe is closed. This is no error.
+    let mut child = command.spawn().expect("start client");
+    let mut stdin = child.stdin.take().expect("piped stdin");
+    // A client may exit without reading its input, which breaks the pipe.
     let _ = stdin.write_all(invocation.stdin.as_bytes());
     drop(stdin);
     let id = child.id();
@@ -114,12 +114,12 @@ fn run(client: &Path, host: &str, lease: &str, invocation: &Invocation) -> Outco
     while !waiting.is_finished() {
         assert!(
             began.elapsed() < LIMIT,
-            "process {id} does not end: {} {}",
+            "process {id} did not exit: {} {}",
             client.display(),
             invocation.text
         );
         thread::sleep(POLL_INTERVAL);
     }
-    let output: Output = waiting.join().expect("nothing panics there").expect("the client ends");
+    let output: Output = waiting.join().expect("join thread").expect("wait for client");
     Outcome::from(output)
 }

@@ -7,15 +7,15 @@ use testkit::etcd;
 
 use crate::node::{self, CLIENT_PORT, Node};
 
-/// Its first section has the commands that create certificates.
+/// The TLS guide, whose script creates the test certificates.
 const OPERATIONS: &str = include_str!("../../../../../docs/operations/tls.md");
 
 #[test]
-fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
-    let (directory, host) = (tempfile::tempdir().expect("a directory"), node::address());
-    let section = OPERATIONS.split("## Set up TLS").nth(1).expect("the section exists");
+fn kvctl_and_etcdctl_connect_with_the_same_tls_flags() {
+    let (directory, host) = (tempfile::tempdir().expect("create temp dir"), node::address());
+    let section = OPERATIONS.split("## Set up TLS").nth(1).expect("TLS setup section");
     let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
-    let script = script.expect("it begins with a script").replace("127.0.0.1", &host);
+    let script = script.expect("script in TLS setup section").replace("127.0.0.1", &host);
     let made = Command::new("sh").current_dir(&directory).args(["-ec", &script]).output();
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
 
@@ -47,7 +47,7 @@ fn kvctl_connects_with_the_flags_that_etcdctl_connects_with() {
             let args = format!("put a b --command-timeout {limit} --endpoints {flags}");
             let mut command = Command::new(client);
             command.env_clear().current_dir(&directory).args(args.split(' '));
-            let output = command.output().expect("the client can be started");
+            let output = command.output().expect("start client");
             assert_eq!(output.status.success(), error.is_none(), "{command:?}: {output:?}");
             String::from_utf8_lossy(&output.stderr).into_owned()
         };
