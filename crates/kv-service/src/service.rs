@@ -159,7 +159,7 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().expect("create a temp dir");
         let builder = raft_replica::Builder::new().data_dir(directory.path());
         let opened = builder.open().await.expect("open the log");
-        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));
         let machine = KvStateMachine::open(Arc::clone(&store), opened.bootstrap());
         let machine = machine.expect("open the state machine");

@@ -123,8 +123,8 @@ impl Operation {
         }
     }
 
-    /// [`Bug::ObeysExpiryOfEarlierTerm`]: treats an expiry as if it was decided in the entry's term.
-    pub(crate) fn as_of(self, entry: &Entry) -> Operation {
+    /// [`Bug::ObeysExpiryOfEarlierTerm`]: treats an expiry as if decided in the entry's term.
+    pub(crate) fn in_term_of(self, entry: &Entry) -> Operation {
         match self {
             Operation::LeaseTime(request) => {
                 Operation::LeaseTime(LeaseTimeRequest { term: entry.term, ..request })

@@ -214,7 +214,7 @@ impl NodeBuilder {
     }
 
     /// Uses a state store of the caller. It must be open with the spaces
-    /// [`KvStateMachine::SPACES`](kv_statemachine::KvStateMachine::SPACES).
+    /// [`KvStateMachine::KEYSPACES`](kv_statemachine::KvStateMachine::KEYSPACES).
     pub fn state_store(mut self, store: Arc<dyn StateStore>) -> NodeBuilder {
         self.store = Some(store);
         self
@@ -299,9 +299,9 @@ pub(crate) fn open_store(
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     #[cfg(feature = "rocksdb")]
     if !in_memory {
-        return open_rocksdb(data_dir, owner, seed, &KvStateMachine::SPACES);
+        return open_rocksdb(data_dir, owner, seed, &KvStateMachine::KEYSPACES);
     }
-    Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES)?))
+    Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
 }
 
 #[cfg(feature = "rocksdb")]

@@ -57,6 +57,6 @@ pub async fn compact_automatically(client: Client, setting: AutoCompaction) {
                 }
             }
         }
-        tokio::time::sleep(compactor.pause()).await;
+        tokio::time::sleep(compactor.run_interval()).await;
     }
 }

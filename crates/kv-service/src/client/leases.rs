@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, Need};
-use kv_statemachine::background::leases::{LeaseAnswer, LeaseKeeper, LeaseTiming};
+use kv_statemachine::background::leases::{LeaseKeeper, LeaseResponse, LeaseTiming};
 use kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
     Response, check_grant,
@@ -332,17 +332,17 @@ impl Inner {
                 false => keeper.time_to_live(now, &view, leading_term, call, request.lease),
             };
             match answer {
-                Ok(LeaseAnswer::Remaining { lease, remaining }) => {
+                Ok(LeaseResponse::Remaining { lease, remaining }) => {
                     leases.renewed.fetch_add(u64::from(request.renews), Ordering::Relaxed);
                     LeaseReply::Remaining { ttl_seconds: lease.ttl_seconds, remaining }
                 }
-                Ok(LeaseAnswer::Propose(lease)) => {
+                Ok(LeaseResponse::Propose(lease)) => {
                     leases.renewed.fetch_add(1, Ordering::Relaxed);
                     let (ttl_seconds, granted_at) = (lease.ttl_seconds, lease.granted_at);
                     LeaseReply::RenewByLog { ttl_seconds, granted_at }
                 }
-                Ok(LeaseAnswer::NotFound) => LeaseReply::NotFound,
-                Ok(LeaseAnswer::Retry) => LeaseReply::Retry,
+                Ok(LeaseResponse::NotFound) => LeaseReply::NotFound,
+                Ok(LeaseResponse::Retry) => LeaseReply::Retry,
                 Err(error) => {
                     tracing::warn!(%error, lease = request.lease, "the lease cannot be read");
                     LeaseReply::Retry
@@ -410,7 +410,7 @@ async fn keep_time(client: Client) {
                 let keeper = inner.leases.keeper.lock().await;
                 // The keeper begins when the first entry of the term is applied.
                 if keeper.has_begun(term) {
-                    keeper.pause(inner.leases.now())
+                    keeper.next_run_in(inner.leases.now())
                 } else {
                     RETRY_BACKOFF
                 }

@@ -1,30 +1,31 @@
-//! The time of leases. Only the leader measures it, on its monotonic clock.
+//! Lease deadlines. Only the leader tracks them, on its monotonic clock.
 //!
 //! ```text
 //!   n1 leads    grant ├──── TTL ────▶ renewal ├──── TTL ────▶ (n1 is deposed)
 //!   n2 leads                               begin ├──── TTL ────┼ election timeout ┤ expired
 //! ```
 //!
-//! A leader begins when it has applied the first entry of its term. It does not know when the
-//! leases were renewed before. So it gives each of them its whole TTL, and one election timeout
-//! more. For long leases, those with a TTL above [`LeaseTiming::long_ttl`], it subtracts the time
-//! that has passed according to a replicated clock; see `lease.rs`.
+//! A leader starts tracking once it has applied the first entry of its term. It does not know when
+//! the leases were last renewed, so it gives each one its full TTL plus one election timeout. For
+//! long leases, whose TTL exceeds [`LeaseTiming::long_ttl`], it subtracts the time that has elapsed
+//! on a replicated clock; see `state/leases.rs`.
 //!
 //! # Renewals
 //!
-//! A renewal of a short lease only moves the deadline in the leader's memory. If the node were no
-//! longer the leader, the next leader would not know the renewal, and could delete a lease that its
-//! client has just renewed. So a renewal has three steps:
+//! Renewing a short lease only moves the deadline in the leader's memory. If the node had been
+//! deposed, the next leader would not know about the renewal, and could expire a lease that its
+//! client has just renewed. A renewal therefore takes three steps:
 //!
 //! 1. [`LeaseKeeper::begin`] records the term and the time at which the request arrived.
-//! 2. The caller does a linearizable read. Its round of heartbeats begins after the request has
-//!    arrived, and shows that no later leader existed then.
-//! 3. [`LeaseKeeper::renew`] checks that the term is the same, and that at most one election
-//!    timeout has passed since step 1. A later leader began after step 1, and gives the lease its
-//!    TTL and an election timeout from then. So it keeps the lease for at least a TTL from step 3.
+//! 2. The caller performs a linearizable read. Its heartbeat round starts after the request
+//!    arrived, and proves that no later leader existed at that time.
+//! 3. [`LeaseKeeper::renew`] checks that the term is unchanged and that at most one election
+//!    timeout has passed since step 1. Any later leader started after step 1, and gives the lease
+//!    its TTL plus an election timeout from then, so it keeps the lease for at least a TTL after
+//!    step 3.
 //!
-//! After the expiry of a lease was proposed, the lease is not renewed any more: the caller waits
-//! until the lease is deleted or another node leads.
+//! Once its expiry has been proposed, a lease can no longer be renewed: the caller waits until the
+//! lease is deleted or the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,32 +39,32 @@ use crate::types::alarm::AlarmKind;
 use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::types::response::Lease;
 
-/// The longest pause between two runs. New leases get their deadline at the next run.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The maximum interval between runs. New leases get their deadline on the next run.
+const MAX_RUN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of expiries that one run proposes.
 const MAX_EXPIRIES: usize = 500;
 
-/// At least this much of a lease's TTL has passed when a client gets the remaining time.
+/// The remaining time reported to a client is at least this much less than the TTL.
 const MIN_ELAPSED: Duration = Duration::from_micros(1);
 
-/// The deadlines of deleted leases are removed when there are more deadlines than twice the number
-/// of leases plus this number.
+/// Deadlines of deleted leases are purged once the number of deadlines exceeds twice the number of
+/// leases plus this slack.
 const MAX_DELETED: usize = 10_000;
 
-/// The settings for the time of leases. They must be the same on all members.
+/// Lease timing settings. They must be the same on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTiming {
     /// The election timeout of the members.
     pub election_timeout: Duration,
-    /// A lease with a longer TTL is long: it is renewed by the log.
+    /// A lease with a longer TTL is *long*, and is renewed through the log.
     pub long_ttl: Duration,
-    /// The time between two ticks of the replicated clock for long leases.
+    /// The tick interval of the replicated clock for long leases.
     pub clock_interval: Duration,
 }
 
 impl LeaseTiming {
-    /// The settings of a node with this election timeout.
+    /// Returns the default settings for this election timeout.
     pub fn new(election_timeout: Duration) -> LeaseTiming {
         LeaseTiming {
             election_timeout,
@@ -76,8 +77,8 @@ impl LeaseTiming {
         lease.ttl() > self.long_ttl
     }
 
-    /// How long a lease lasts after the entry that granted or renewed it. A long lease lasts an
-    /// election timeout more than its TTL, since its client may get the answer that much later.
+    /// How long a lease lasts after the entry that granted or renewed it. A long lease gets an
+    /// extra election timeout, because the response may reach its client that much later.
     fn lifetime(&self, lease: &Lease) -> Duration {
         match self.is_long(lease) {
             true => lease.ttl().saturating_add(self.election_timeout),
@@ -86,14 +87,13 @@ impl LeaseTiming {
     }
 }
 
-/// Measures the time of all leases while this node leads.
+/// Tracks the deadlines of all leases while this node is the leader.
 ///
-/// Deadlines are ordered by time. So a run costs nothing for leases that are not due, however many
-/// there are.
+/// Deadlines are ordered by time, so leases that are not due add nothing to the cost of a run.
 #[derive(Debug)]
 pub struct LeaseKeeper {
     timing: LeaseTiming,
-    /// `None` while this node does not lead.
+    /// `None` while this node is not the leader.
     leading: Option<Leading>,
 }
 
@@ -102,15 +102,15 @@ pub struct LeaseKeeper {
 struct Leading {
     timing: LeaseTiming,
     term: Term,
-    /// The newest state that was used. An older one could lack the end of a lease.
+    /// The applied index of the newest view seen. An older view could miss the end of a lease.
     applied: Index,
     /// All leases that were granted or renewed by entries up to this one have a deadline.
     seen: Index,
-    /// The deadline of each lease. Some leases may be deleted already.
+    /// The deadline of each lease. May include leases that are already deleted.
     deadlines: BTreeMap<i64, Deadline>,
     /// The leases, ordered by deadline.
     order: BTreeSet<(Time, i64)>,
-    /// How many long leases have a deadline.
+    /// The number of long leases with a deadline.
     long_leases: usize,
     /// The replicated clock when this node last saw it change.
     ticks: u64,
@@ -123,45 +123,45 @@ struct Deadline {
     /// The entry that granted or renewed the lease.
     renewed_at: Index,
     is_long: bool,
-    /// The expiry is proposed. `at` is the time to propose it again.
+    /// The expiry has been proposed, and `at` is the time to retry the proposal.
     is_expiring: bool,
 }
 
-/// A request about the time of a lease that has arrived at this node while it led.
+/// A renewal or time-to-live request that arrived while this node was the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCall {
     term: Term,
     arrived: Time,
 }
 
-/// The answer to a request about the time of a lease.
+/// The response to a renewal or time-to-live request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseAnswer {
+pub enum LeaseResponse {
     /// The time until the lease expires, unless it is renewed again.
     Remaining {
         /// The lease.
         lease: Lease,
-        /// The remaining time: less than the granted TTL, or the same after a renewal.
+        /// The remaining time: the granted TTL after a renewal, and less otherwise.
         remaining: Duration,
     },
     /// There is no such lease.
     NotFound,
-    /// The lease is long, so the caller must propose its renewal. The request has succeeded if that
-    /// is applied within one election timeout after the request arrived.
+    /// The lease is long, so the caller must propose its renewal. The request succeeds if the
+    /// renewal is applied within one election timeout of the request's arrival.
     Propose(Lease),
-    /// There is no answer yet: this node no longer leads, the answer came too late, or the expiry
-    /// of the lease is proposed. The caller has to begin again, perhaps at another node.
+    /// The request cannot be served: this node is no longer the leader, the request took too long,
+    /// or the lease's expiry has been proposed. The caller must retry, possibly on another node.
     Retry,
 }
 
 impl LeaseKeeper {
-    /// A keeper for a node that does not lead.
+    /// Creates a keeper for a node that is not the leader.
     pub fn new(timing: LeaseTiming) -> LeaseKeeper {
         LeaseKeeper { timing, leading: None }
     }
 
-    /// The operations to propose now: leases that have expired, and ticks of the replicated clock.
-    /// `leads` is the term in which this node leads, if it does.
+    /// Returns the operations to propose now: lease expiries and ticks of the replicated clock.
+    /// `leads` is the term in which this node is the leader, if any.
     ///
     /// The first run in a term reads all leases.
     ///
@@ -182,7 +182,7 @@ impl LeaseKeeper {
         if self.leading.as_ref().is_none_or(|leading| leading.term != term) {
             self.leading = Some(Leading::begin(now, view, term, self.timing)?);
         }
-        let leading = self.leading.as_mut().expect("the deadlines have begun");
+        let leading = self.leading.as_mut().expect("deadlines were initialized above");
         if !leading.accept(view) {
             return Ok(Vec::new());
         }
@@ -194,29 +194,29 @@ impl LeaseKeeper {
         Ok(events.into_iter().map(propose).collect())
     }
 
-    /// How long to wait before the next run, if the leader does not change.
-    pub fn pause(&self, now: Time) -> Duration {
+    /// How long to wait before the next run, unless the leader changes.
+    pub fn next_run_in(&self, now: Time) -> Duration {
         let next = self.leading.as_ref().and_then(|leading| leading.order.first());
-        next.map_or(MAX_PAUSE, |(at, _)| at.since(now).min(MAX_PAUSE))
+        next.map_or(MAX_RUN_INTERVAL, |(at, _)| at.since(now).min(MAX_RUN_INTERVAL))
     }
 
-    /// Whether the deadlines of this term have begun.
+    /// Whether deadlines are being tracked for this term.
     pub fn has_begun(&self, term: Term) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.term == term)
     }
 
-    /// Accepts a request that has just arrived. `None` if this node does not lead.
+    /// Records the arrival of a request. Returns `None` if this node is not the leader.
     pub fn begin(now: Time, leads: Option<Term>) -> Option<LeaseCall> {
         leads.map(|term| LeaseCall { term, arrived: now })
     }
 
-    /// Whether an answer may still be given: at most one election timeout after the request
-    /// arrived.
+    /// Whether a response may still be sent, which is the case for one election timeout after the
+    /// request arrived.
     pub fn is_in_time(&self, now: Time, call: LeaseCall) -> bool {
         now.since(call.arrived) <= self.timing.election_timeout
     }
 
-    /// Renews a lease. `view` must include what was committed when the request arrived.
+    /// Renews a lease. `view` must include everything committed before the request arrived.
     ///
     /// # Errors
     ///
@@ -228,19 +228,19 @@ impl LeaseKeeper {
         leads: Option<Term>,
         call: LeaseCall,
         id: i64,
-    ) -> Result<LeaseAnswer, StorageError> {
-        let answer = self.time_to_live(now, view, leads, call, id)?;
-        let LeaseAnswer::Remaining { lease, .. } = answer else { return Ok(answer) };
+    ) -> Result<LeaseResponse, StorageError> {
+        let response = self.time_to_live(now, view, leads, call, id)?;
+        let LeaseResponse::Remaining { lease, .. } = response else { return Ok(response) };
         if self.timing.is_long(&lease) {
-            return Ok(LeaseAnswer::Propose(lease));
+            return Ok(LeaseResponse::Propose(lease));
         }
         let leading = self.leading.as_mut().expect("the lease has a deadline");
         leading.set(&lease, now.after(lease.ttl()));
-        Ok(LeaseAnswer::Remaining { lease, remaining: lease.ttl() })
+        Ok(LeaseResponse::Remaining { lease, remaining: lease.ttl() })
     }
 
-    /// The remaining time of a lease. `view` must include what was committed when the request
-    /// arrived.
+    /// Returns the remaining time of a lease. `view` must include everything committed before the
+    /// request arrived.
     ///
     /// # Errors
     ///
@@ -252,33 +252,33 @@ impl LeaseKeeper {
         leads: Option<Term>,
         call: LeaseCall,
         id: i64,
-    ) -> Result<LeaseAnswer, StorageError> {
+    ) -> Result<LeaseResponse, StorageError> {
         if leads != Some(call.term) || !self.is_in_time(now, call) {
-            return Ok(LeaseAnswer::Retry);
+            return Ok(LeaseResponse::Retry);
         }
         let leading = self.leading.as_mut().filter(|leading| leading.term == call.term);
-        // The deadlines of a term begin at the first run in it.
-        let Some(leading) = leading else { return Ok(LeaseAnswer::Retry) };
+        // A term has no deadlines until its first run.
+        let Some(leading) = leading else { return Ok(LeaseResponse::Retry) };
         if !leading.accept(view) {
-            return Ok(LeaseAnswer::Retry);
+            return Ok(LeaseResponse::Retry);
         }
-        let Some(lease) = view.lease(id)? else { return Ok(LeaseAnswer::NotFound) };
+        let Some(lease) = view.lease(id)? else { return Ok(LeaseResponse::NotFound) };
         let deadline = leading.deadline_of(&lease, now);
         let is_expiring = deadline.is_expiring;
         planted!(RenewsExpiredLease, let is_expiring = false);
         if is_expiring {
-            return Ok(LeaseAnswer::Retry);
+            return Ok(LeaseResponse::Retry);
         }
-        // The remaining time is always less than the TTL. So clients see the same whole seconds as
-        // with etcd, which rounds down.
+        // Always report less than the TTL, so that clients see the same whole seconds as with etcd,
+        // which rounds down.
         let max = lease.ttl().saturating_sub(MIN_ELAPSED);
         let remaining = deadline.at.since(now).min(max);
-        Ok(LeaseAnswer::Remaining { lease, remaining })
+        Ok(LeaseResponse::Remaining { lease, remaining })
     }
 }
 
 impl Leading {
-    /// Begins the deadlines of a term.
+    /// Sets the initial deadlines of a term.
     fn begin(
         now: Time,
         view: &KvView,
@@ -309,7 +309,7 @@ impl Leading {
         Ok(leading)
     }
 
-    /// Records which state is used. Returns whether it is at least as new as the last one.
+    /// Records the view's applied index. Returns false if the view is older than a previous one.
     fn accept(&mut self, view: &KvView) -> bool {
         let applied = view.applied().index;
         let is_new = applied >= self.applied;
@@ -329,7 +329,7 @@ impl Leading {
         Ok(())
     }
 
-    /// The deadline of a lease. It begins now if no run has seen the lease's last entry.
+    /// Returns a lease's deadline. The TTL starts now if no run has seen the lease's last entry.
     fn deadline_of(&mut self, lease: &Lease, now: Time) -> Deadline {
         match self.deadlines.get(&lease.id) {
             Some(deadline) if deadline.renewed_at == lease.renewed_at => *deadline,
@@ -358,8 +358,8 @@ impl Leading {
         }
     }
 
-    /// Removes the deadlines of deleted leases, if there are many. Otherwise clients that grant and
-    /// revoke leases with a long TTL would fill the memory.
+    /// Purges the deadlines of deleted leases once there are many. Otherwise clients that grant and
+    /// revoke leases with long TTLs would exhaust memory.
     fn remove_deleted(&mut self, view: &KvView) -> Result<(), StorageError> {
         let existing = usize::try_from(view.lease_count()).unwrap_or(usize::MAX);
         if self.deadlines.len() <= existing.saturating_mul(2).saturating_add(MAX_DELETED) {
@@ -373,11 +373,11 @@ impl Leading {
         Ok(())
     }
 
-    /// The leases whose deadline has passed. If an expiry is not applied within an election
-    /// timeout, it is returned again.
+    /// Returns the leases whose deadline has passed. An expiry that is not applied within an
+    /// election timeout is returned again.
     ///
-    /// While the data of a member are damaged, no lease can end. Then none is returned, so that
-    /// they can still be renewed.
+    /// No lease can end while a `CORRUPT` alarm is active. In that case nothing is returned, so
+    /// that the leases can still be renewed.
     fn expire(&mut self, now: Time, view: &KvView) -> Result<Vec<LeaseTimeEvent>, StorageError> {
         let can_end = !view.alarms().is_raised(AlarmKind::CORRUPT);
         let next = now.after(self.timing.election_timeout);
@@ -400,12 +400,12 @@ impl Leading {
         Ok(expired)
     }
 
-    /// The next tick of the clock for long leases, if it is due. Without long leases the clock
-    /// stands still.
+    /// Returns the next tick of the replicated clock, if it is due. The clock stops while there are
+    /// no long leases.
     ///
-    /// The interval begins when this node sees the last tick applied. So two ticks are never closer
-    /// than an interval, and a lease that is renewed between them is at most one tick younger than
-    /// the clock says.
+    /// The interval starts when this node sees the previous tick applied. Ticks are therefore at
+    /// least an interval apart, and a lease renewed between two ticks is at most one tick younger
+    /// than the clock indicates.
     fn tick(&mut self, now: Time, view: &KvView) -> Option<LeaseTimeEvent> {
         if self.ticks != view.leases.ticks || self.long_leases == 0 {
             self.ticks = view.leases.ticks;

@@ -1,27 +1,24 @@
-//! Background jobs: requests that a node proposes without a client.
+//! Background jobs: requests that a node proposes on its own, without a client.
 //!
 //! | job | proposes |
 //! |---|---|
-//! | [`Compactor`] | to compact the history that is older than what is kept |
-//! | [`SpaceAlarm`] | to raise a member's alarm `NOSPACE`, and to clear it |
-//! | [`LeaseKeeper`](leases::LeaseKeeper) | to delete leases that have expired |
+//! | [`Compactor`] | to compact history beyond the retention limit |
+//! | [`SpaceAlarm`] | to raise and clear a member's `NOSPACE` alarm |
+//! | [`LeaseKeeper`](leases::LeaseKeeper) | to delete expired leases |
 //!
-//! A job is a struct with a method `run`. Its arguments are the time, the state, and all external
-//! facts that it needs, such as the free disk space or whether this node leads. It returns the
-//! request to propose, if there is one. It has no clock, no thread, no randomness and no I/O. A
-//! node calls `run` on a timer and proposes the result. The simulator does the same in simulated
-//! time.
+//! A job is a struct with a `run` method. It takes the time, the state, and any external facts that
+//! it needs, such as the free disk space or whether this node is the leader, and returns the
+//! request to propose, if any. A job has no clock, threads, randomness or I/O. A node calls `run`
+//! on a timer and proposes the result; the simulator does the same in simulated time.
 //!
-//! A job does not get the outcome of its proposal, which may be lost, late or rejected. The next run
-//! sees in the state whether the proposal was applied. If not, the job proposes again.
+//! A job never learns the outcome of its proposal, which may be lost, delayed or rejected. The next
+//! run checks the state, and proposes again if the proposal was not applied.
 //!
 //! To add a job:
 //!
-//! 1. Write it in this module, with tests on plain numbers.
-//! 2. Call its `run` on a timer in the node: see `compact_automatically` in
-//!    `crates/node/src/node/mod.rs`.
-//! 3. Call its `run` in `Process::run_background` of the simulator
-//!    (`crates/sim/src/node/mod.rs`).
+//! 1. Write it in this module, with unit tests on plain numbers.
+//! 2. Call its `run` on a timer in the node; see `compact_automatically`.
+//! 3. Call its `run` in the simulator's `Process::run_background`.
 
 pub mod leases;
 
@@ -35,57 +32,57 @@ use crate::state::alarms::Alarms;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::request::CompactRequest;
 
-/// Which history a cluster keeps when it compacts automatically.
+/// The retention policy for auto-compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// The history of this duration. Older history is removed at intervals of the same length, or
-    /// every hour if the duration is longer.
+    /// Keep this much history. Compaction runs once per period, or hourly if the period is longer
+    /// than an hour.
     Periodic(Duration),
-    /// This many revisions before the latest. Older history is removed every five minutes.
+    /// Keep this many revisions before the latest. Compaction runs every five minutes.
     Revision(u64),
 }
 
-/// The longest time between two compactions by time.
+/// The maximum interval between periodic compactions.
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// The time between two compactions by revision.
+/// The interval between compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The number of runs from one compaction by time to the next. Each run records the revision, and
-/// repeats a failed proposal.
+/// The number of runs per periodic compaction. Each run samples the revision and retries a failed
+/// proposal.
 const RUNS: u32 = 10;
-/// The shortest pause between two runs, however short the history is.
-const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// The minimum interval between runs, however short the retention period is.
+const MIN_RUN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Compacts old history automatically, as etcd does.
 ///
-/// Every member records when it saw which revision, so that a new leader knows the age of its
-/// history. Only the leader proposes compactions.
+/// Every member records when it saw each revision, so that a new leader knows how old its history
+/// is. Only the leader proposes compactions.
 #[derive(Debug)]
 pub struct Compactor {
     setting: AutoCompaction,
-    /// Revisions with the time when each was first seen, in order. All but the first are too young
-    /// to be compacted. Empty if history is kept by revision.
+    /// Revisions in order, with the time each was first seen. All but the first are too recent to
+    /// compact. Empty in revision mode.
     seen: VecDeque<(Time, i64)>,
-    /// The last proposed compaction that is not yet applied: its time and revision.
+    /// The time and revision of the last proposed compaction, until it is applied.
     proposed: Option<(Time, i64)>,
     /// The time before which no compaction is proposed.
     not_before: Time,
 }
 
 impl Compactor {
-    /// A compactor that has seen no revision yet.
+    /// Creates a compactor that has not seen any revision yet.
     pub fn new(setting: AutoCompaction) -> Compactor {
         Compactor { setting, seen: VecDeque::new(), proposed: None, not_before: Time(0) }
     }
 
-    /// The time to wait between two runs.
-    pub fn pause(&self) -> Duration {
+    /// The time to wait between runs.
+    pub fn run_interval(&self) -> Duration {
         match self.setting {
-            AutoCompaction::Periodic(_) => (self.interval() / RUNS).max(MIN_PAUSE),
+            AutoCompaction::Periodic(_) => (self.interval() / RUNS).max(MIN_RUN_INTERVAL),
             AutoCompaction::Revision(_) => REVISION_INTERVAL,
         }
     }
 
-    /// The compaction to propose now, if one is due and this node is the leader.
+    /// Returns the compaction to propose, if one is due and this node is the leader.
     pub fn run(&mut self, now: Time, view: &KvView, is_leader: bool) -> Option<CompactRequest> {
         let revision = self.due(now, view.revision(), view.compact_revision());
         let revision = revision.filter(|_| is_leader)?;
@@ -93,8 +90,7 @@ impl Compactor {
         Some(CompactRequest { revision })
     }
 
-    /// The revision to compact, for a store with this latest revision and this last compacted
-    /// revision.
+    /// Returns the revision to compact to, given the store's latest and compact revisions.
     fn due(&mut self, now: Time, revision: i64, compacted: i64) -> Option<i64> {
         if let Some((then, _)) = self.proposed.take_if(|(_, proposed)| *proposed <= compacted) {
             self.not_before = then.after(self.interval());
@@ -119,7 +115,7 @@ impl Compactor {
         self.seen.front().copied().filter(is_old).map(|(_, revision)| revision)
     }
 
-    /// The time between two compactions.
+    /// The interval between compactions.
     fn interval(&self) -> Duration {
         match self.setting {
             AutoCompaction::Periodic(period) => period.min(HOUR),
@@ -128,26 +124,26 @@ impl Compactor {
     }
 }
 
-/// The space of a node at one moment, in bytes.
+/// A node's space usage at one point in time, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceUsage {
-    /// The free space on the disk. `None` if it is unknown.
+    /// The free disk space, or `None` if unknown.
     pub free: Option<u64>,
-    /// The space that must stay free on the disk; 0 if none has to.
+    /// The disk space that must stay free; may be 0.
     pub reserve: u64,
-    /// The space that the store may need temporarily, in addition to the reserve, to merge its
-    /// files and to execute a deletion.
+    /// The space that the store may temporarily need on top of the reserve, to compact its files
+    /// and to execute a delete.
     pub temporary: u64,
     /// The size of the state.
     pub state: u64,
-    /// The size of the largest put that was rejected since the last run because it did not fit into
-    /// the quota; 0 if there was none.
+    /// The size of the largest put that was rejected for exceeding the quota since the last run, or
+    /// 0.
     pub rejected: u64,
-    /// The maximum size of the state. `None`: no limit but the disk.
+    /// The maximum size of the state. With `None`, only the disk limits it.
     pub quota: Option<u64>,
 }
 
-/// Which space is short.
+/// The kind of space that is running out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
     /// Free space on the disk.
@@ -157,8 +153,8 @@ pub enum Shortage {
 }
 
 impl SpaceUsage {
-    /// Why puts must be rejected, if they must. To clear a raised alarm, more space must be free
-    /// than to avoid raising it, so that small changes do not toggle it.
+    /// Returns why puts must be rejected, if they must. The check has hysteresis so that the alarm
+    /// does not flap: clearing it takes more free space than not raising it.
     pub fn shortage(&self, is_raised: bool) -> Option<Shortage> {
         let SpaceUsage { free, reserve, temporary, state, rejected, quota } = *self;
         // If the free space is unknown, no alarm is raised.
@@ -178,30 +174,30 @@ impl SpaceUsage {
     }
 }
 
-/// Raises a member's alarm `NOSPACE` while its space is short, and clears it.
+/// Raises a member's `NOSPACE` alarm while the member is low on space, and clears it afterwards.
 ///
-/// Whether the alarm is raised is read from the state, so it survives a restart. An alarm that an
-/// operator has raised stays until an operator clears it.
+/// The alarm's status is read from the state, so it survives restarts. An alarm raised by an
+/// operator stays until an operator clears it.
 ///
-/// A member that needs a snapshot gets no entries until the snapshot is installed. Until then,
-/// other members' puts do not fill its disk, so its alarm must not make them reject puts.
+/// A member that needs a snapshot receives no entries until the snapshot is installed. Puts cannot
+/// fill its disk in the meantime, so its alarm must not make the other members reject them.
 #[derive(Debug)]
 pub struct SpaceAlarm {
     alarm: Alarm,
     /// The end of the log when this member was last offered a snapshot. The end moves as soon as
-    /// the member gets the snapshot or entries.
+    /// the member receives the snapshot or any entries.
     needs_snapshot_at: Option<Position>,
 }
 
 impl SpaceAlarm {
-    /// The job of one member.
+    /// Creates the job for one member.
     pub fn new(member: NodeId) -> SpaceAlarm {
         let alarm = Alarm { kind: AlarmKind::NO_SPACE, member };
         SpaceAlarm { alarm, needs_snapshot_at: None }
     }
 
-    /// The change of the alarm to propose now, if there is one. `is_offered`: a leader has offered
-    /// a snapshot since the last run. `log_end`: the position of the last entry in the log.
+    /// Returns the alarm change to propose, if any. `is_offered` is whether a leader has offered a
+    /// snapshot since the last run, and `log_end` is the position of the last log entry.
     pub fn run(
         &mut self,
         alarms: &Alarms,
@@ -213,12 +209,12 @@ impl SpaceAlarm {
             self.needs_snapshot_at = Some(log_end);
         }
         self.needs_snapshot_at.take_if(|end| *end != log_end);
-        let is_space_short = space.shortage(self.is_raised(alarms)).is_some();
+        let is_low_on_space = space.shortage(self.is_raised(alarms)).is_some();
         let action = match alarms.source(self.alarm) {
-            // The state is old and may lack the alarm. So the member clears it once for each offer.
+            // The local state is stale and may not show the alarm, so clear it once per offer.
             _ if self.needs_snapshot() => is_offered.then_some(AlarmAction::Clear)?,
-            None if is_space_short => AlarmAction::Raise,
-            Some(AlarmSource::Member) if !is_space_short => AlarmAction::Clear,
+            None if is_low_on_space => AlarmAction::Raise,
+            Some(AlarmSource::Member) if !is_low_on_space => AlarmAction::Clear,
             _ => return None,
         };
         Some(AlarmRequest { action, alarm: self.alarm, source: AlarmSource::Member })
@@ -247,8 +243,8 @@ mod tests {
         Time(0).after(MINUTE * number)
     }
 
-    /// The compactions of a store that writes once a minute, with the minute of each. Those for
-    /// which `fails` is true are not applied.
+    /// Returns the minute and revision of each compaction of a store that writes once a minute. A
+    /// compaction is not applied if `fails` returns true.
     fn compactions(
         setting: AutoCompaction,
         end_minute: u32,
@@ -266,7 +262,7 @@ mod tests {
                     compacted = revision;
                 }
             }
-            now = now.after(compactor.pause());
+            now = now.after(compactor.run_interval());
         }
         made
     }
@@ -287,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_compaction_is_repeated_soon() {
+    fn a_failed_compaction_is_retried_soon() {
         let made = compactions(AutoCompaction::Periodic(MINUTE * 60), 130, |minute| minute < 75);
         assert_eq!(made, [(66, 7), (72, 13), (78, 19)]);
     }
@@ -312,10 +308,13 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_has_a_pause() {
+    fn the_run_interval_is_bounded_for_every_setting() {
         for period in [Duration::ZERO, Duration::from_nanos(1), Duration::MAX] {
             let compactor = Compactor::new(AutoCompaction::Periodic(period));
-            assert!(compactor.pause() >= MIN_PAUSE && compactor.pause() <= HOUR / RUNS);
+            assert!(
+                compactor.run_interval() >= MIN_RUN_INTERVAL
+                    && compactor.run_interval() <= HOUR / RUNS
+            );
         }
     }
 
@@ -327,12 +326,12 @@ mod tests {
         rejected: 0,
         quota: None,
     };
-    /// So much space is free that no alarm is raised, but a raised one is not cleared.
+    /// Enough free space not to raise the alarm, but not enough to clear it.
     const BETWEEN: SpaceUsage = SpaceUsage { free: Some(199), ..ENOUGH };
     const SHORT: SpaceUsage = SpaceUsage { free: Some(99), ..ENOUGH };
 
     #[test]
-    fn between_the_bounds_the_alarm_does_not_change() {
+    fn the_alarm_has_hysteresis() {
         let (disk, quota) = (Some(Shortage::Disk), Some(Shortage::Quota));
         for (free, temporary, state, if_not_raised, if_raised) in [
             (99, 0, 0, disk, disk),
@@ -414,8 +413,8 @@ mod tests {
             (request.map(|request| request.action), job.needs_snapshot())
         };
         assert_eq!(run(true, 3), (Some(AlarmAction::Clear), true));
-        assert_eq!(run(false, 3), (None, true), "its own state may be old");
+        assert_eq!(run(false, 3), (None, true), "the local state may be stale");
         assert_eq!(run(true, 3), (Some(AlarmAction::Clear), true));
-        assert_eq!(run(false, 9), (Some(AlarmAction::Raise), false), "it is installed");
+        assert_eq!(run(false, 9), (Some(AlarmAction::Raise), false), "the snapshot is installed");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads and writes whole databases of [bbolt](https://github.com/etcd-io/bbolt), etcd's storage.
+//! Reads and writes whole [bbolt](https://github.com/etcd-io/bbolt) databases, as etcd stores them.
 //!
 //! A database is a list of pages. Each bucket is a B+tree, and one more tree lists the buckets.
 //!
@@ -12,8 +12,8 @@
 //!   bucket   root page u64, sequence u64; if the root is 0, its only leaf follows
 //! ```
 //!
-//! Numbers are little-endian, and an offset counts from its element. Reader and writer keep only
-//! the nodes between a root and one leaf in memory.
+//! Numbers are little-endian, and offsets are relative to their element. The reader and the writer
+//! keep only the path from a root to one leaf in memory.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
@@ -23,20 +23,20 @@ use super::{BackupError, invalid};
 
 /// The page size of written databases.
 const PAGE_BYTES: usize = 4096;
-/// The size of the header of a node, of an element, and of the header of a bucket.
+/// The size of a node header, of an element, and of a bucket header.
 const HEADER_BYTES: usize = 16;
 /// The size of a meta page's content, without its checksum.
 const META_BYTES: usize = 56;
 const MAGIC: u32 = 0xED0C_DAED;
 const FORMAT: u32 = 2;
-/// In place of the page that lists the free pages: bbolt then finds them itself.
+/// Stands in for the freelist page, and makes bbolt rebuild the freelist itself.
 const NO_FREE_LIST: u64 = u64::MAX;
 
-// The kinds of pages.
+// Page kinds.
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META: u16 = 4;
-/// The flag of a leaf's element whose value is a bucket.
+/// Flags a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
 /// No valid tree is deeper.
@@ -49,7 +49,7 @@ pub struct Meta {
     /// The root page of the list of buckets.
     root: u64,
     pages: u64,
-    /// Of the two meta pages, the one with the later transaction counts.
+    /// The meta page with the higher transaction id wins.
     transaction: u64,
 }
 
@@ -74,7 +74,7 @@ impl Meta {
         Ok(())
     }
 
-    /// Reads the meta page at an offset. `None` if there is no valid one.
+    /// Reads the meta page at an offset. Returns `None` if it is invalid.
     fn read(file: &mut (impl Read + Seek), offset: u64) -> io::Result<Option<Meta>> {
         let mut page = Vec::new();
         file.seek(SeekFrom::Start(offset + HEADER_BYTES as u64))?;
@@ -99,14 +99,14 @@ pub struct Reader<R> {
     buckets: Vec<(Bytes, Bytes)>,
 }
 
-/// Is called with each key and value.
+/// Called with each key and value.
 type Visit<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), BackupError> + 'a;
 
-/// The progress of reading one tree.
+/// The state of one tree traversal.
 struct Walk<'a, 'b> {
     visit: &'a mut Visit<'b>,
     last_key: Option<Bytes>,
-    /// A tree has each page once at most. So this ends the walk of a damaged one with cycles.
+    /// A valid tree contains each page at most once, so this bounds the walk if there are cycles.
     pages_left: u64,
 }
 
@@ -116,10 +116,10 @@ impl<R: Read + Seek> Reader<R> {
         let page_bytes = first.map_or(PAGE_BYTES as u64, |meta| meta.page_bytes.into());
         let second = Meta::read(&mut file, page_bytes)?;
         let meta = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-        let meta = meta.ok_or_else(|| invalid("it does not begin as a database of bbolt"))?;
+        let meta = meta.ok_or_else(|| invalid("no valid bbolt meta page"))?;
         let length = file.seek(SeekFrom::End(0))?;
         if length < meta.bytes() {
-            return Err(invalid(format!("it has only {length} of {} bytes", meta.bytes())));
+            return Err(invalid(format!("truncated to {length} of {} bytes", meta.bytes())));
         }
         let (mut reader, mut buckets) = (Reader { file, meta, buckets: Vec::new() }, Vec::new());
         reader.walk(meta.root, Bytes::new(), &mut |name, value| {
@@ -133,13 +133,13 @@ impl<R: Read + Seek> Reader<R> {
         self.buckets.iter().any(|(found, _)| found == name)
     }
 
-    /// Visits the rows of a bucket in the order of their keys. A missing bucket has none.
+    /// Visits a bucket's rows in key order. A missing bucket is treated as empty.
     pub fn for_each(&mut self, bucket: &str, visit: &mut Visit<'_>) -> Result<(), BackupError> {
         let Some((_, value)) = self.buckets.iter().find(|(name, _)| name == bucket) else {
             return Ok(());
         };
         let inline = part(value, HEADER_BYTES, value.len());
-        let inline = inline.ok_or_else(|| invalid(format!("{bucket} is no bucket")))?;
+        let inline = inline.ok_or_else(|| invalid(format!("{bucket} is not a bucket")))?;
         let root = value.clone().get_u64_le();
         self.walk(root, inline, visit)
     }
@@ -169,13 +169,14 @@ impl<R: Read + Seek> Reader<R> {
         walk: &mut Walk<'_, '_>,
         depth: usize,
     ) -> Result<(), BackupError> {
-        let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| damaged(id))?;
+        let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
         let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
         if !matches!(kind, BRANCH | LEAF) || depth > MAX_DEPTH {
-            return Err(damaged(id));
+            return Err(corrupt_page(id));
         }
         for start in (1..=count).map(|number| number * HEADER_BYTES) {
-            let mut element = part(node, start, start + HEADER_BYTES).ok_or_else(|| damaged(id))?;
+            let mut element =
+                part(node, start, start + HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
             if kind == BRANCH {
                 let child = element.slice(8..).get_u64_le();
                 let node = self.read_node(child, walk)?;
@@ -188,7 +189,7 @@ impl<R: Read + Seek> Reader<R> {
             let key = part(node, key_start, value_start);
             let key = key.filter(|key| walk.last_key.as_ref() < Some(key));
             let value = part(node, value_start, value_start.saturating_add(value));
-            let (key, value) = key.zip(value).ok_or_else(|| damaged(id))?;
+            let (key, value) = key.zip(value).ok_or_else(|| corrupt_page(id))?;
             walk.last_key = Some(key.clone());
             (walk.visit)(key, value)?;
         }
@@ -198,14 +199,14 @@ impl<R: Read + Seek> Reader<R> {
     fn read_node(&mut self, id: u64, walk: &mut Walk<'_, '_>) -> Result<Bytes, BackupError> {
         let Meta { page_bytes, pages: all_pages, .. } = self.meta;
         if id >= all_pages {
-            return Err(damaged(id));
+            return Err(corrupt_page(id));
         }
         let mut node = vec![0; page_bytes as usize];
         self.file.seek(SeekFrom::Start(id * u64::from(page_bytes)))?;
         self.file.read_exact(&mut node)?;
         let pages = 1 + u64::from((&node[12..]).get_u32_le());
         if (&node[..]).get_u64_le() != id || pages > walk.pages_left.min(all_pages - id) {
-            return Err(damaged(id));
+            return Err(corrupt_page(id));
         }
         walk.pages_left -= pages;
         node.resize(pages as usize * page_bytes as usize, 0);
@@ -218,11 +219,11 @@ fn part(bytes: &Bytes, start: usize, end: usize) -> Option<Bytes> {
     bytes.get(start..end).map(|part| bytes.slice_ref(part))
 }
 
-fn damaged(page: u64) -> BackupError {
-    invalid(format!("page {page} is damaged"))
+fn corrupt_page(page: u64) -> BackupError {
+    invalid(format!("page {page} is corrupt"))
 }
 
-/// Writes all pages of a database but the meta pages, children before their parents.
+/// Writes all pages of a database except the meta pages, children before their parents.
 pub struct Writer<'a> {
     out: &'a mut dyn Write,
     next_page: u64,
@@ -256,14 +257,13 @@ impl<'a> Writer<'a> {
         Writer { out, next_page: 2, buckets: Vec::new() }
     }
 
-    /// Writes a bucket. Buckets must come in the order of their names, and rows in that of their
-    /// keys.
+    /// Writes a bucket. Buckets must be written in name order, and rows in key order.
     pub fn bucket(
         &mut self,
         name: &'static str,
         rows: impl IntoIterator<Item = Result<(Bytes, Bytes), BackupError>>,
     ) -> Result<(), BackupError> {
-        // The elements that are not written yet, for each level of the tree. The leaves are first.
+        // The pending elements of each tree level, leaves first.
         let mut levels = vec![Vec::new()];
         for row in rows {
             let (key, value) = row?;
@@ -287,8 +287,9 @@ impl<'a> Writer<'a> {
         Ok(Meta { page_bytes: PAGE_BYTES as u32, root, pages: self.next_page, transaction: 0 })
     }
 
-    /// Adds an element to a level, and writes a node when a page is full. Two elements always stay
-    /// for the next node: bbolt panics when it deletes below a branch that has only one child.
+    /// Adds an element to a level, and writes a node when a page is full. Two elements are always
+    /// held back for the next node: bbolt panics when it deletes below a branch with a single
+    /// child.
     fn push(
         &mut self,
         levels: &mut Vec<Vec<Element>>,
@@ -364,7 +365,7 @@ fn header(id: u64, kind: u16, count: usize, pages: usize) -> Vec<u8> {
     page
 }
 
-/// The checksum of a meta page: FNV-1a with 64 bits.
+/// The checksum of a meta page: 64-bit FNV-1a.
 fn fnv1a(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
@@ -424,7 +425,7 @@ mod tests {
         let mut file = database(&rows(10, 0, 1000));
         let branch = file.chunks(PAGE_BYTES).position(|page| page[8] == BRANCH as u8).unwrap();
         file[branch * PAGE_BYTES + HEADER_BYTES + 8] = branch as u8;
-        assert!(read(&file).unwrap_err().to_string().ends_with("is damaged"));
+        assert!(read(&file).unwrap_err().to_string().ends_with("is corrupt"));
     }
 
     #[test]

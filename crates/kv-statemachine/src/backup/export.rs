@@ -1,4 +1,4 @@
-//! Writes a state of the store as a backup.
+//! Exports a view of the store as a backup.
 
 use std::io::{self, Write};
 
@@ -10,39 +10,38 @@ use super::{
     APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
-
 use crate::codec::backup as codec;
 use crate::mvcc::rows::{Change, ChangeRow, changes, written_version};
 use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
 
-/// A backup of one state, whose size is known.
+/// A backup of one view, with a known size.
 ///
-/// The first pages of a database say where it ends. So the state is read twice: to measure the
-/// backup, and to write it. That needs no temporary file, and little memory.
+/// The first pages of a database record its size, so the state is read twice: once to measure the
+/// backup and once to write it. This needs no temporary file and little memory.
 pub struct Export {
     view: KvView,
     meta: Meta,
 }
 
 impl Export {
-    /// Measures the backup of a state. `is_cancelled` is called for each page.
+    /// Measures the backup of a view. `is_cancelled` is polled for each page.
     ///
     /// # Errors
     ///
-    /// If the disk fails, or it is cancelled.
+    /// If the disk fails or the export is cancelled.
     pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Export, BackupError> {
         let meta = write_buckets(&view, &mut Discard { is_cancelled })?;
         Ok(Export { view, meta })
     }
 
-    /// How many bytes [`Export::write`] writes.
+    /// The number of bytes that [`Export::write`] writes.
     pub fn size_bytes(&self) -> u64 {
         self.meta.bytes()
     }
 
-    /// Writes the database. The same state always gives the same bytes.
+    /// Writes the database. The output is deterministic.
     ///
     /// # Errors
     ///
@@ -91,8 +90,8 @@ fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError
     Ok(writer.finish()?)
 }
 
-/// The row of a change. `None` if the change is compacted, and only waits for its removal. As in
-/// etcd, a compaction keeps the deletions at the compact revision, since a watch may start there.
+/// Returns the row of a change, or `None` if the change is compacted and awaiting removal. As in
+/// etcd, deletions at the compact revision are kept, because a watch may start there.
 fn key_row(
     view: &KvView,
     change: Result<ChangeRow, StorageError>,
@@ -108,7 +107,7 @@ fn key_row(
     Ok(is_kept.then(|| (row_key, codec::key_value(&key, version.as_ref()))))
 }
 
-/// Drops what is written, until it is cancelled.
+/// Discards its input, and fails once cancelled.
 struct Discard<'a> {
     is_cancelled: &'a dyn Fn() -> bool,
 }

@@ -1,4 +1,4 @@
-//! Fills a new store from a backup.
+//! Restores a new store from a backup.
 
 use std::io::{Read, Seek};
 use std::sync::Arc;
@@ -12,12 +12,11 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
     SCHEDULED_COMPACTION, USERS, VERSION, invalid,
 };
-
 use crate::codec::backup as codec;
 use crate::exec::leases::grant;
 use crate::exec::writer::{Writer, write_change};
 use crate::machine::KvStateMachine;
-use crate::mvcc::overlay::{Overlay, RecentRows};
+use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
 use crate::state::auth::AuthState;
 use crate::state::leases;
@@ -25,34 +24,33 @@ use crate::state::meta::{self, Applied};
 use crate::types::error::Failed;
 use crate::types::request::FORMAT_WITH_AUTH;
 
-/// The versions of etcd that name their layout, and whose layout is known. etcd before 3.6 names
-/// none.
+/// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
 
-/// No store reaches such a revision. Further counting would overflow.
+/// No real store reaches this revision. The limit keeps later increments from overflowing.
 const MAX_REVISION: i64 = 1 << 61;
 
-/// How many bytes are collected before they are written to the store.
+/// How many bytes are buffered before they are committed to the store.
 const COMMIT_BYTES: usize = 4 << 20;
 
-/// A store that was filled from a backup.
+/// A store restored from a backup.
 pub struct Imported {
     /// The store. Its applied position is where the log of the new cluster must begin.
     pub machine: KvStateMachine,
-    /// How many keys named a lease that the backup does not have. They have no lease now; etcd
-    /// keeps such keys for ever too.
+    /// The number of keys whose lease is missing from the backup. They are restored without a
+    /// lease; etcd never expires such keys either.
     pub keys_of_missing_leases: u64,
 }
 
-/// Fills an empty store from a database, for a new cluster with this membership. The same database
-/// always gives the same state.
+/// Restores a database into an empty store, for a new cluster with this membership. The result is
+/// deterministic.
 ///
-/// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Clients
-/// that have seen later revisions than the backup's then have to read everything again.
+/// A nonzero `revision_bump` is added to the revision, and all history is compacted. This forces
+/// clients that have seen revisions newer than the backup to reload everything.
 ///
 /// # Errors
 ///
-/// [`BackupError`]. The store is incomplete then, and must be deleted.
+/// [`BackupError`]. The store is then incomplete and must be deleted.
 pub fn import(
     database: impl Read + Seek,
     store: Arc<dyn StateStore>,
@@ -64,7 +62,7 @@ pub fn import(
     let bootstrap = SnapshotMeta::bootstrap(membership);
     let empty = KvStateMachine::open(Arc::clone(&store), bootstrap.clone())?.reader().view();
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
-    let writer = empty.writer(Overlay::new(store.view(), RecentRows::default()));
+    let writer = empty.writer(Overlay::new(store.view(), RowCache::default()));
     let mut import = Import { store: store.as_ref(), writer };
 
     let compact_revision = read_compact_revision(&mut file)?;
@@ -75,11 +73,11 @@ pub fn import(
 
     let revision = revision.saturating_add_unsigned(revision_bump);
     if revision > MAX_REVISION {
-        return Err(invalid(format!("the revision would be above {MAX_REVISION}")));
+        return Err(invalid(format!("the revision would exceed {MAX_REVISION}")));
     }
     let compact_revision = if revision_bump > 0 { revision } else { compact_revision };
-    // Each lease has used up an index. The position is never 0, so a member that joins later gets
-    // the state by a snapshot.
+    // Each lease has consumed an index. The position is never 0, so a member that joins later
+    // receives the state as a snapshot.
     let position = Position::new(1, import.writer.leases.newest.next().0);
     Applied { revision, compact_revision, ..Applied::new(position) }
         .write(&mut import.writer.overlay);
@@ -87,25 +85,25 @@ pub fn import(
     import.commit()?;
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
-    // Until the removal of compacted history is finished, the store assumes that it has all
-    // changes since revision 0.
+    // Until the removal of compacted history finishes, the store assumes that it has every change
+    // since revision 0.
     while machine.idle()? {}
     Ok(Imported { machine, keys_of_missing_leases })
 }
 
 fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
     if !file.has_bucket(KEYS) || !file.has_bucket(META) {
-        return Err(invalid("it is a database of another program"));
+        return Err(invalid("not an etcd database"));
     }
     let version = file.get(META, VERSION)?.unwrap_or_default();
     let version = String::from_utf8_lossy(&version);
     if !version.is_empty() && !KNOWN_VERSIONS.iter().any(|known| version.starts_with(known)) {
-        return Err(invalid(format!("the layout of etcd {version:?} is not known")));
+        return Err(invalid(format!("unsupported etcd storage version {version:?}")));
     }
     Ok(())
 }
 
-/// The revision of the last compaction, finished or not; -1 if there was none.
+/// Returns the revision of the last compaction, finished or not, or -1 if there was none.
 fn read_compact_revision(file: &mut Reader<impl Read + Seek>) -> Result<i64, BackupError> {
     let mut revision = -1;
     for name in [FINISHED_COMPACTION, SCHEDULED_COMPACTION] {
@@ -123,7 +121,7 @@ struct Import<'a> {
 }
 
 impl Import<'_> {
-    /// Writes all changes of keys. Returns the revision of the last one.
+    /// Writes all key changes, and returns the revision of the last one.
     fn history(
         &mut self,
         file: &mut Reader<impl Read + Seek>,
@@ -143,7 +141,7 @@ impl Import<'_> {
         Ok(last.main.max(1))
     }
 
-    /// Writes one change. Without a version it is a deletion.
+    /// Writes one change. A change without a version is a deletion.
     fn change(
         &mut self,
         at: Change,
@@ -173,7 +171,7 @@ impl Import<'_> {
     fn leases(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
         file.for_each(LEASES, &mut |id, row| {
             let request = codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?;
-            // The store tells grants apart by the indexes of their entries.
+            // The store distinguishes grants by their log index.
             let index = self.writer.leases.newest.next();
             match grant(&mut self.writer, &request, index) {
                 Ok(_) => Ok(self.commit_if_large()?),
@@ -183,8 +181,8 @@ impl Import<'_> {
         })
     }
 
-    /// This follows the history, because old versions name leases that have ended. Returns how many
-    /// keys named a missing lease.
+    /// Runs after the history is imported, because old versions refer to leases that no longer
+    /// exist. Returns the number of keys whose lease is missing.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
         self.commit()?;
         let (view, mut missing) = (self.store.view(), 0);
@@ -234,7 +232,7 @@ impl Import<'_> {
     }
 
     fn commit(&mut self) -> Result<(), StorageError> {
-        let empty = Overlay::new(self.store.view(), RecentRows::default());
+        let empty = Overlay::new(self.store.view(), RowCache::default());
         let (batch, recent) = std::mem::replace(&mut self.writer.overlay, empty).finish();
         self.store.commit(batch)?;
         self.writer.overlay = Overlay::new(self.store.view(), recent);
@@ -244,5 +242,5 @@ impl Import<'_> {
 
 fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
     let key = key[..key.len().min(64)].escape_ascii();
-    invalid(format!("the row {key} of the bucket {bucket} cannot be read"))
+    invalid(format!("cannot decode row {key} in bucket {bucket}"))
 }

@@ -1,12 +1,11 @@
-//! Backups, in the format of etcd's snapshots. So data move between Balsa and etcd in both
-//! directions.
+//! Backups in etcd's snapshot format, so data can move between Balsa and etcd in both directions.
 //!
 //! ```text
-//!   KvView ── Export ──▶ a database of bbolt ── import ──▶ a new KvStateMachine
+//!   KvView ── Export ──▶ a bbolt database ── import ──▶ a new KvStateMachine
 //! ```
 //!
-//! etcd calls such a file a snapshot. In Balsa that word means Raft's snapshots, which members
-//! send to each other, and which have another format.
+//! etcd calls such a file a snapshot. Balsa reserves that word for the Raft snapshots that members
+//! send each other, which have a different format.
 //!
 //! # Layout
 //!
@@ -16,15 +15,15 @@
 //! |---|---|---|
 //! | `key` | revision u64, `_`, sub u64, and `t` for a deletion | `mvccpb.KeyValue`; of a deletion only the key |
 //! | `lease` | id u64 | `leasepb.Lease` |
-//! | `meta` | `scheduledCompactRev`, `finishedCompactRev` | a revision, as in `key`. The greater one counts |
+//! | `meta` | `scheduledCompactRev`, `finishedCompactRev` | a revision, as in `key`; the greater one wins |
 //! | `auth` | `authEnabled`, `authRevision` | u8, u64 |
 //! | `authUsers`, `authRoles` | name | `authpb.User`, `authpb.Role` |
-//! | `alarm`, `cluster`, `members`, `members_removed` | | about the old members; not read, and written empty |
+//! | `alarm`, `cluster`, `members`, `members_removed` | | describe the old members; ignored on import, exported empty |
 //!
-//! Numbers are big-endian. In a file, the SHA-256 of the database follows it; the node adds and
-//! checks that.
+//! Numbers are big-endian. In a backup file, the database is followed by its SHA-256, which the
+//! node appends and verifies.
 //!
-//! A backup has no deadlines of leases. After an import, each lease has its whole TTL again.
+//! A backup contains no lease deadlines. After an import, each lease starts over with its full TTL.
 
 mod bolt;
 mod export;
@@ -39,7 +38,7 @@ pub use export::Export;
 pub use import::{Imported, import};
 pub use wal::unapplied_entries;
 
-/// The version of etcd whose layout a backup has.
+/// The etcd version whose storage layout backups use.
 pub const STORAGE_VERSION: &str = "3.6.0";
 
 const KEYS: &str = "key";
@@ -59,8 +58,8 @@ const AUTH_REVISION: &str = "authRevision";
 /// Why a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file is damaged, or is no backup. Use another one.
-    #[error("it is no valid snapshot of etcd or Balsa: {0}")]
+    /// The file is corrupt or is not a backup. Use another one.
+    #[error("not a valid etcd or Balsa snapshot: {0}")]
     Invalid(String),
     /// The file cannot be read or written.
     #[error(transparent)]

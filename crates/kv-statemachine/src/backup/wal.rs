@@ -1,25 +1,24 @@
-//! Checks that the database of a stopped etcd has all writes of its write-ahead log (WAL).
+//! Checks that a stopped etcd's database contains all writes in its write-ahead log (WAL).
 //!
-//! etcd acknowledges a write when it is in the WAL, and commits its database up to 100 ms later.
-//! So the database of an etcd that was killed may lack acknowledged writes.
+//! etcd acknowledges a write once it is in the WAL, and commits its database up to 100 ms later. If
+//! etcd was killed, its database may therefore be missing acknowledged writes.
 //!
-//! A file of the WAL is a list of records, and then zeros. Before each record are 8 bytes,
-//! little-endian: seven with its length, and one whose low three bits are the length of the padding
+//! A WAL file is a sequence of records followed by zeros. Each record has an 8-byte little-endian
+//! header: seven bytes for its length, and one whose low three bits give the length of the padding
 //! after it.
 
 use std::io::{self, Read, Seek};
 
 use super::bolt::Reader;
 use super::{APPLIED_INDEX, BackupError, META, invalid};
-
 use crate::codec::backup as codec;
 
-/// How many entries the WAL has after those in the database, up to the last one that is not empty.
-/// `wal_files` must be in the order of their names.
+/// Counts the WAL entries that are not in the database, up to the last non-empty one. `wal_files`
+/// must be sorted by name.
 ///
 /// # Errors
 ///
-/// If a file cannot be read, or is damaged.
+/// If a file is unreadable or corrupt.
 pub fn unapplied_entries<W: Read>(
     database: impl Read + Seek,
     wal_files: impl IntoIterator<Item = io::Result<W>>,
@@ -31,7 +30,7 @@ pub fn unapplied_entries<W: Read>(
         let mut file = file?;
         while let Some(record) = next_record(&mut file)? {
             match codec::read_wal_entry(&record) {
-                // An entry replaces those from its index on. A new leader's entry is empty.
+                // An entry overwrites all entries from its index on. A new leader's entry is empty.
                 Some((index, true)) => last = last.min(index.saturating_sub(1)),
                 Some((index, false)) => last = index,
                 None => {}
@@ -41,9 +40,9 @@ pub fn unapplied_entries<W: Read>(
     Ok(last.saturating_sub(applied))
 }
 
-/// `None` at the end of the records.
+/// Returns `None` after the last record.
 fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
-    let damaged = || invalid("etcd's log is damaged, so it is unknown which writes are missing");
+    let corrupted = || invalid("etcd's WAL is corrupt, so missing writes cannot be detected");
     let mut read = |length: u64| {
         let mut bytes = Vec::new();
         file.by_ref().take(length).read_to_end(&mut bytes).map(|_| bytes)
@@ -53,7 +52,7 @@ fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
         loop {
             match read(1 << 16)? {
                 rest if rest.is_empty() => return Ok(None),
-                rest if rest.iter().any(|byte| *byte != 0) => return Err(damaged()),
+                rest if rest.iter().any(|byte| *byte != 0) => return Err(corrupted()),
                 _ => {}
             }
         }
@@ -61,5 +60,5 @@ fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
     let length = field & (u64::MAX >> 8);
     let record = read(length)?;
     read((field >> 56) & 7)?;
-    if record.len() as u64 == length { Ok(Some(record)) } else { Err(damaged()) }
+    if record.len() as u64 == length { Ok(Some(record)) } else { Err(corrupted()) }
 }

@@ -1,7 +1,7 @@
-//! The encoding of users, roles and permissions: in commands, in rows of the state, and in the API.
+//! Encodes users, roles and permissions for commands, for state rows and for the API.
 //!
-//! Decoded bytes are copied. They stay in memory for long, and a slice would keep its whole message
-//! there.
+//! Decoded bytes are copied because they are long-lived, and a slice would pin its whole message in
+//! memory.
 
 use bytes::Bytes;
 use prost::Message;
@@ -24,7 +24,7 @@ pub fn permission_message(permission: &Permission) -> authpb::Permission {
 ///
 /// # Errors
 ///
-/// If it is missing, or its type is unknown.
+/// If the permission is missing or has an unknown type.
 pub fn read_permission(message: Option<&authpb::Permission>) -> Result<Permission, AuthError> {
     let message = message.ok_or(AuthError::PermissionNotGiven)?;
     let mut known = [Access::Read, Access::Write, Access::ReadWrite].into_iter();
@@ -114,7 +114,7 @@ pub(crate) fn status_row(status: &AuthStatus) -> Bytes {
 
 pub(crate) fn read_status_row(row: &[u8]) -> Option<AuthStatus> {
     let wire::AuthStatusRow { enabled, revision, disabled_at } = Message::decode(row).ok()?;
-    // No store reaches a higher number. Further counting would overflow.
+    // No real store gets this far. The limit keeps later increments from overflowing.
     let is_possible = (1..1 << 62).contains(&revision);
     is_possible.then_some(AuthStatus { is_enabled: enabled, revision, disabled_at })
 }

@@ -1,19 +1,18 @@
-//! The rows of etcd's database; [`backup`](crate::backup) has a table of them. The functions that
-//! read return `None` for an invalid row.
+//! The rows of etcd's database; see [`backup`](crate::backup) for the layout. The `read_*`
+//! functions return `None` for an invalid row.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use proto::{authpb, mvccpb};
 
 use super::auth::{permission_message, read_permission};
-
 use crate::mvcc::rows::{Change, Version};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
 use crate::types::response::Lease;
 
-/// No store counts this far. Further counting would overflow.
+/// No real store counts this far. The limit keeps later increments from overflowing.
 const MAX_COUNT: i64 = 1 << 61;
 
 /// The key of a change's row.
@@ -26,7 +25,7 @@ pub fn change(at: Change, is_deletion: bool) -> Bytes {
     key.into()
 }
 
-/// A change, and whether it is a deletion.
+/// Decodes a change, and whether it is a deletion.
 pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
     let (main, separator) = (key.try_get_i64().ok()?, key.try_get_u8().ok()?);
     let sub = u32::try_from(key.try_get_u64().ok()?).ok().filter(|sub| *sub < u32::MAX)?;
@@ -48,12 +47,12 @@ pub fn key_value(key: &Bytes, version: Option<&Version>) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// A change, its key, and the version that it wrote.
+/// Decodes a change, its key, and the version that it wrote.
 pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option<Version>)> {
     let (at, is_deletion) = read_change(row_key)?;
     let mvccpb::KeyValue { key, create_revision: create, mod_revision, version, value, lease } =
         Message::decode(row).ok()?;
-    // A slice would keep its whole page in memory.
+    // A slice would pin its whole page in memory.
     let key = Bytes::copy_from_slice(&key);
     if is_deletion || key.is_empty() {
         return Some((at, key, None));
@@ -84,7 +83,7 @@ pub fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
     Some(GrantLeaseRequest { lease: id, ttl_seconds: ttl })
 }
 
-/// The status, from the rows `authEnabled` and `authRevision`.
+/// Decodes the status from the `authEnabled` and `authRevision` rows.
 pub fn read_auth_status(enabled: Option<Bytes>, revision: Option<Bytes>) -> Option<AuthStatus> {
     let revision = revision.map_or(Ok(1), |mut row| row.try_get_u64()).ok()?.max(1);
     let is_enabled = enabled.is_some_and(|row| row[..] == [1]);
@@ -101,8 +100,8 @@ pub fn user(name: &str, user: &User) -> Vec<u8> {
     message.encode_to_vec()
 }
 
-/// A user with its name. It is unknown when the password was set, so that counts as the latest
-/// change: tokens from before `auth_revision` are invalid.
+/// Decodes a user and its name. etcd does not record when the password was set, so this assumes the
+/// latest change: tokens from before `auth_revision` are invalid.
 pub fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
     let authpb::User { name, password, roles, options } = Message::decode(row).ok()?;
     let user = User {
@@ -118,11 +117,11 @@ pub fn role(name: &str, role: &Role) -> Vec<u8> {
     authpb::Role { name: name.to_owned().into(), key_permission }.encode_to_vec()
 }
 
-/// The name and the permissions of a role.
+/// Decodes a role's name and permissions.
 ///
-/// etcd may have stored permissions that permit nothing, such as one with an empty key; they are
-/// left out. It may have stored several for one range; they become one, since revoking removes only
-/// one here.
+/// etcd may have stored permissions that grant nothing, such as one with an empty key; these are
+/// dropped. It may also have stored several for one range; these are merged, because a revocation
+/// here removes only one.
 pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     let authpb::Role { name, key_permission } = Message::decode(row).ok()?;
     let mut permissions: Vec<Permission> = Vec::new();
@@ -146,7 +145,7 @@ struct WalRecord {
     data: Vec<u8>,
 }
 
-/// The kind of a record that has a [`WalEntry`].
+/// The type of a record that contains a [`WalEntry`].
 const ENTRY_RECORD: i64 = 2;
 
 /// etcd's `raftpb.Entry`, without type and term.
@@ -158,8 +157,8 @@ struct WalEntry {
     data: Vec<u8>,
 }
 
-/// The index of the entry in a record of etcd's write-ahead log, and whether the entry is empty.
-/// `None` for other records too.
+/// Returns the index of the entry in an etcd WAL record, and whether the entry is empty. Also
+/// returns `None` for records of other types.
 pub fn read_wal_entry(record: &[u8]) -> Option<(u64, bool)> {
     let record = WalRecord::decode(record).ok().filter(|record| record.kind == ENTRY_RECORD)?;
     let entry = WalEntry::decode(&record.data[..]).ok()?;
@@ -172,7 +171,7 @@ mod tests {
     use crate::types::request::KeyRange;
 
     #[test]
-    fn permissions_of_etcd_become_one_for_each_range_and_permit_no_more() {
+    fn etcd_permissions_are_merged_by_range_without_granting_more() {
         let permission = |perm_type, key: &'static str, end: &'static str| authpb::Permission {
             perm_type,
             key: key.into(),

@@ -1,10 +1,11 @@
-//! The encoding of commands in the log: protobuf messages of the package `balsa.kv.v1`, in entries
-//! of format [`FORMAT`]. They contain etcd's own request messages, which [`requests`] decodes for
-//! the log and for the API. In this crate, generated types are used only here.
+//! Encodes commands for the log as protobuf messages of the `balsa.kv.v1` package, in entries of
+//! format [`FORMAT`]. Commands embed etcd's own request messages, which [`requests`] decodes for
+//! both the log and the API. No other module in this crate uses generated types.
 //!
-//! A node that is upgraded keeps its log. If a payload has a format or a part that this version
-//! does not know, the node stops, because its state would differ from that of other replicas. If a
-//! payload cannot be decoded at all, that is the same on all replicas, so the reply is an error.
+//! A node keeps its log across upgrades. If a payload has a format or a field that this version
+//! does not know, the node stops, because its state would diverge from the other replicas. A
+//! payload that cannot be decoded at all fails the same way on every replica, so the reply is an
+//! error.
 
 pub mod auth;
 pub(crate) mod backup;
@@ -28,23 +29,23 @@ use crate::types::request::{
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
 pub const FORMAT: u8 = 2;
 
-/// Encodes the command of an anonymous caller as the payload of an entry.
+/// Encodes an anonymous caller's command as an entry payload.
 pub fn encode(operation: &Operation) -> Bytes {
     encode_as(&Caller::Anonymous, operation)
 }
 
-/// Encodes the command of a caller as the payload of an entry.
+/// Encodes a caller's command as an entry payload.
 pub fn encode_as(caller: &Caller, operation: &Operation) -> Bytes {
     let (operation, caller) = (Some(operation_message(operation)), auth::caller_message(caller));
     wire::Command { operation, caller }.encode_to_vec().into()
 }
 
-/// Decodes the command in an entry. The inner error is the reply to the command, the same on every
-/// node.
+/// Decodes the command in an entry. The inner error is the reply to the command, and is the same on
+/// every node.
 ///
 /// # Errors
 ///
-/// If the format, the operation or a part of it is unknown. The node must be upgraded.
+/// If the format, the operation or part of the operation is unknown. The node must be upgraded.
 pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, StorageError> {
     if entry.format != FORMAT {
         return Err(unknown(entry, &format!("command format {} is", entry.format)));
@@ -58,14 +59,14 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
     }
     match command.operation {
         None => Err(unknown(entry, "its operation is")),
-        // No node of this version proposes a command that it would reject, so a newer version did.
+        // This version never proposes a command that it cannot decode, so a newer version did.
         Some(operation) => read_operation(operation)
             .map(|operation| Ok((auth::read_caller(command.caller), operation)))
             .map_err(|_| unknown(entry, "a part of its operation is")),
     }
 }
 
-/// The error for an entry that a newer version wrote.
+/// The error for an entry written by a newer version.
 pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
     StorageError::Rejected {
         directory: format!("log entry {}", entry.position()),
@@ -75,7 +76,7 @@ pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
     }
 }
 
-/// Equal commands give equal messages, in all versions.
+/// Equal commands produce equal messages, in all versions.
 fn operation_message(operation: &Operation) -> wire::command::Operation {
     use wire::command::Operation as Wire;
     match operation {
@@ -283,7 +284,7 @@ mod tests {
         for command in commands {
             let caller = random::caller(&mut rng, 10);
             let decoded = decode(&entry(FORMAT, encode_as(&caller, &command)));
-            assert_eq!(decoded.expect("a known format"), Ok((caller, command)));
+            assert_eq!(decoded.expect("decode entry"), Ok((caller, command)));
         }
     }
 
@@ -293,11 +294,11 @@ mod tests {
         let error = decode(&entry(3, put)).unwrap_err().to_string();
         assert!(error.contains("7@3") && error.contains("format 3"), "{error}");
         assert!(error.contains("upgrade this node"), "{error}");
-        // Field 99, which is no operation.
+        // Field 99, which is not an operation.
         let error =
             decode(&entry(FORMAT, Bytes::from_static(&[0x9a, 6, 0]))).unwrap_err().to_string();
         assert!(error.contains("operation") && error.contains("upgrade this node"), "{error}");
-        // An empty step of a transaction: a newer version may have a field in it.
+        // An empty transaction step: a newer version may have put a field there.
         let success = vec![etcd::RequestOp { request: None }];
         let txn = etcd::TxnRequest { success, ..Default::default() };
         let operation = Some(wire::command::Operation::Txn(txn));
@@ -306,7 +307,7 @@ mod tests {
         assert!(error.contains("a part") && error.contains("upgrade this node"), "{error}");
     }
 
-    /// A put of the key "k" with a field 1000, which no version knows yet.
+    /// A put of the key "k" with field 1000, which no version defines yet.
     const NEWER_PUT: &[u8] = b"\x0a\x01k\xc0\x3e\x07";
 
     /// Only known fields get from a client into the log.
@@ -321,7 +322,7 @@ mod tests {
         // The same put as the only step of a transaction.
         let txn = [&b"\x12\x08\x12\x06"[..], NEWER_PUT].concat();
         let txn = etcd::TxnRequest::decode(&txn[..]).expect("unknown fields are skipped");
-        let txn = requests::client_txn(txn, 1).expect("it is valid");
+        let txn = requests::client_txn(txn, 1).expect("decode transaction");
         let payload = encode(&Operation::Txn(txn));
         assert_eq!(payload, &b"\x22\x07\x12\x05\x12\x03\x0a\x01k"[..]);
     }
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_bytes_are_an_error_reply() {
+    fn a_malformed_payload_is_an_error_reply() {
         let mut rng = Rng::new(2);
         for _ in 0..2000 {
             let good = encode(&random::operation(&mut rng, 10));
@@ -358,14 +359,14 @@ mod tests {
             let at = rng.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << rng.below(8);
             bytes.truncate(bytes.len() - rng.below(2) as usize);
-            // Any result is allowed, but no panic.
-            let _answer = decode(&entry(FORMAT, bytes.into()));
+            // Any result is fine, as long as decoding does not panic.
+            let _response = decode(&entry(FORMAT, bytes.into()));
         }
-        let decoded = decode(&entry(FORMAT, Bytes::from_static(b"\xff"))).expect("a known format");
+        let decoded = decode(&entry(FORMAT, Bytes::from_static(b"\xff"))).expect("decode entry");
         assert_eq!(decoded, Err(KvError::BadCommand));
     }
 
-    /// Existing logs have these bytes, so they must never change.
+    /// Existing logs contain these bytes, so they must never change.
     #[test]
     fn golden_bytes() {
         let put = Operation::Put(PutRequest { prev_kv: true, ..PutRequest::of("k", "v") });
@@ -373,7 +374,7 @@ mod tests {
         assert_eq!(hex, "12080a016b1201762001");
     }
 
-    /// As [`golden_bytes`], for leases.
+    /// Like [`golden_bytes`], for leases.
     #[test]
     fn golden_bytes_of_leases() {
         let time = |event| Operation::LeaseTime(LeaseTimeRequest { term: Term(3), event });
@@ -394,12 +395,12 @@ mod tests {
         for (command, expected) in commands {
             let hex: String = encode(&command).iter().map(|byte| format!("{byte:02x}")).collect();
             assert_eq!(hex, expected, "{command:?}");
-            let decoded = decode(&entry(FORMAT, encode(&command))).expect("it is known");
+            let decoded = decode(&entry(FORMAT, encode(&command))).expect("decode command");
             assert_eq!(decoded, Ok((Caller::Anonymous, command)));
         }
     }
 
-    /// As [`golden_bytes`], for callers and users.
+    /// Like [`golden_bytes`], for callers and users.
     #[test]
     fn golden_bytes_of_callers() {
         let enable = Operation::Auth(crate::types::auth::AuthChange::SetEnabled(true));
@@ -409,7 +410,7 @@ mod tests {
         assert_eq!(encode_as(&user, &login), &b"\x6a\x01h\x7a\x05\x0a\x01u\x10\x07"[..]);
     }
 
-    /// As [`golden_bytes`], for all parts of a transaction.
+    /// Like [`golden_bytes`], for all parts of a transaction.
     #[test]
     fn golden_bytes_of_a_transaction() {
         let compare = Compare {

@@ -1,11 +1,12 @@
 //! Decodes etcd's request messages, for the API and for the log.
 //!
-//! The log contains these messages too, but always encoded from the store's own types. So an
-//! unknown field never gets from a client into the log, where a newer replica would apply it.
+//! The log contains these messages too, but they are always re-encoded from the store's own types.
+//! An unknown field from a client therefore never reaches the log, where a newer replica would
+//! apply it.
 //!
-//! A client's transaction is checked in etcd's order while it is decoded, so that clients get the
-//! same errors as from etcd. Unknown enum values in a comparison have the same effect as in etcd.
-//! In the log, any unknown value is an error. The rest is checked when the command is applied.
+//! A client's transaction is validated in etcd's order as it is decoded, so that clients get the
+//! same errors as from etcd. Unknown enum values in a comparison behave as in etcd. In the log, any
+//! unknown value is an error. Everything else is validated when the command is applied.
 
 use bytes::Bytes;
 use proto::etcdserverpb as wire;
@@ -23,14 +24,14 @@ use crate::types::request::{
 };
 use crate::types::watch::WatchRequest;
 
-/// The alarm that a request names. `None` if the request is for all alarms.
+/// Decodes the alarm in a request. Returns `None` if the request is for all alarms.
 pub fn alarm_of(request: &wire::AlarmRequest) -> Option<Alarm> {
     let kind = AlarmKind(request.alarm.cast_unsigned());
     let member = NodeId(request.member_id);
     (request.alarm != wire::AlarmType::None as i32).then_some(Alarm { kind, member })
 }
 
-/// Decodes a range request, without the field `serializable`.
+/// Decodes a range request, ignoring its `serializable` field.
 ///
 /// # Errors
 ///
@@ -66,8 +67,8 @@ pub fn delete_range(request: wire::DeleteRangeRequest) -> DeleteRangeRequest {
     DeleteRangeRequest { range: KeyRange { key, range_end }, prev_kv }
 }
 
-/// Decodes a request for a watch. As in etcd, an empty key means the smallest possible key, and
-/// unknown filters have no effect.
+/// Decodes a watch request. As in etcd, an empty key means the smallest possible key, and unknown
+/// filters are ignored.
 pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
     let is_filtered = |filter: FilterType| request.filters.contains(&(filter as i32));
     let (no_put, no_delete) = (is_filtered(FilterType::Noput), is_filtered(FilterType::Nodelete));
@@ -82,12 +83,12 @@ pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// Decodes the grant of a lease.
+/// Decodes a lease grant.
 pub fn grant_lease(request: &wire::LeaseGrantRequest) -> GrantLeaseRequest {
     GrantLeaseRequest { lease: request.id, ttl_seconds: request.ttl }
 }
 
-/// Decodes a client's transaction and checks each part of it. `max_ops` has the same meaning as in
+/// Decodes and validates a client's transaction. `max_ops` has the same meaning as in
 /// [`check_txn`](crate::check_txn).
 ///
 /// # Errors
@@ -113,8 +114,8 @@ pub fn client_txn(request: wire::TxnRequest, max_ops: u64) -> Result<TxnRequest,
     })
 }
 
-/// Whether a client's transaction may be answered from this node's state, without a quorum: all its
-/// steps are serializable ranges.
+/// Whether a client's transaction can be served from local state, without a quorum. All its steps
+/// must be serializable ranges.
 pub fn is_serializable(request: &wire::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,
@@ -122,7 +123,7 @@ pub fn is_serializable(request: &wire::TxnRequest) -> bool {
     })
 }
 
-/// Decodes a transaction in the log. Any error means that a part of it is unknown.
+/// Decodes a transaction from the log. Any error means that part of it is unknown.
 pub(super) fn logged_txn(request: wire::TxnRequest) -> Result<TxnRequest, KvError> {
     let step = |op| request_op(op, &logged_txn);
     Ok(TxnRequest {
@@ -152,11 +153,11 @@ fn logged_compare(compare: wire::Compare) -> Result<Compare, KvError> {
     Ok(Compare { range, result, operand: operand(target, compare.target_union) })
 }
 
-/// Decodes a client's comparison. `None` if it always holds.
+/// Decodes a client's comparison. Returns `None` if it is always true.
 ///
-/// As in etcd, unknown enum values are not rejected. With an unknown target, the key counts as equal
-/// to the operand. With an unknown result, the comparison always holds, except for the value of a
-/// key that does not exist.
+/// As in etcd, unknown enum values are not rejected. With an unknown target, the key compares equal
+/// to the operand. With an unknown result, the comparison is always true, except on the value of a
+/// missing key.
 fn client_compare(compare: wire::Compare) -> Option<Compare> {
     let range = KeyRange { key: compare.key, range_end: compare.range_end };
     let target = CompareTarget::try_from(compare.target).ok();
@@ -172,8 +173,8 @@ fn client_compare(compare: wire::Compare) -> Option<Compare> {
     Some(Compare { range, result, operand })
 }
 
-/// The operand of a comparison. It is zero or empty if the message has an operand for another
-/// target.
+/// Returns the operand of a comparison, or zero or empty if the message's operand is for a
+/// different target.
 fn operand(target: CompareTarget, union: Option<TargetUnion>) -> CompareOperand {
     match (target, union) {
         (CompareTarget::Version, Some(TargetUnion::Version(n))) => CompareOperand::Version(n),
@@ -325,7 +326,7 @@ mod tests {
     fn a_transaction_is_serializable_if_all_its_ranges_are() {
         let serializable = wire::RangeRequest { serializable: true, ..of_key("k") };
         let of = |success| wire::TxnRequest { success, ..Default::default() };
-        assert!(is_serializable(&of(vec![])), "it has only comparisons");
+        assert!(is_serializable(&of(vec![])), "only comparisons");
         assert!(is_serializable(&of(vec![range_op(serializable.clone())])));
         assert!(!is_serializable(&of(vec![range_op(serializable), range_op(of_key("k"))])));
         assert!(!is_serializable(&of(vec![put_op("k")])));

@@ -12,9 +12,9 @@ use crate::types::limits::MAX_REMOVED_BYTES;
 /// Applies a compaction.
 ///
 /// A compaction to revision *c* takes effect immediately: later reads below *c* are rejected, and
-/// hashes leave out versions that ended at or below it. The rows are removed later, a bounded
-/// number at a time, so that no command waits for it. The progress of the removal affects no
-/// response and no hash, so replicas may differ in it.
+/// hashes exclude versions that ended at or below *c*. The rows are removed later, in bounded
+/// steps, so that no command waits for them. Removal progress affects no response or hash, so it
+/// may differ between replicas.
 ///
 /// # Errors
 ///
@@ -30,9 +30,9 @@ pub(crate) fn compact(
     if revision > writer.revision {
         return Err(KvError::FutureRevision);
     }
-    // If the removal for the last compaction has reached its revision, it has kept the changes of
-    // that revision. They are examined again. Otherwise the removal continues where it is: if it
-    // started from the beginning at each compaction, it might never end.
+    // If the previous removal reached its compact revision, it kept that revision's changes, so
+    // examine them again. Otherwise continue where it stands: restarting from the beginning on
+    // every compaction might never finish.
     if progress.next.main == writer.compact_revision {
         progress.next = Change::first_of(writer.compact_revision);
     }
@@ -40,13 +40,12 @@ pub(crate) fn compact(
     Ok(())
 }
 
-/// Examines at most `max_examined` changes, fewer if their keys are long, and removes old rows.
+/// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
 ///
-/// It goes through the changes up to the compact revision *c*. For each change it removes the
-/// version that the change ended, and the change that wrote that version. It removes deletions too,
-/// except those at *c* itself, since a client may ask for all changes from *c* on. For the same
-/// reason it keeps versions that were written and ended at *c*. The next compaction examines *c*
-/// again and removes them.
+/// Walks the changes up to the compact revision *c*. For each change, it removes the version that
+/// the change ended and the change that wrote that version. It also removes deletions, except those
+/// at *c* itself, because a client may watch from *c*. For the same reason it keeps versions that
+/// were both written and ended at *c*. The next compaction examines *c* again and removes them.
 ///
 /// In a [`Change`], `main` is the revision, and `sub` the number of the change within it.
 pub(crate) fn remove_compacted(
@@ -65,8 +64,8 @@ pub(crate) fn remove_compacted(
         if previous.main < target {
             writer.overlay.delete(CHANGES, id(previous));
             writer.overlay.delete(ENDED, id(row.at));
-            // Every deletion, and every eighth change of a key, has a mark: a row by which reads at
-            // old revisions find the change.
+            // Every deletion and every eighth change of a key has a mark, a row through which reads
+            // at old revisions find the change.
             if row.is_marked {
                 writer.overlay.delete(MARKS, mark_key(&row.key, row.at));
             }
@@ -84,7 +83,7 @@ pub(crate) fn remove_compacted(
     Ok(())
 }
 
-/// The next changes to examine, and whether they are the last ones.
+/// Returns the next changes to examine, and whether they are the last.
 fn next_changes(
     writer: &Writer,
     next: Change,

@@ -1,6 +1,6 @@
 //! Executes lease commands: grant, renewal, revocation, expiry and clock ticks.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use raft_core::{Index, Term};
 use raft_storage::StorageError;
 
@@ -35,8 +35,8 @@ pub(crate) fn grant(
     Ok(Response::GrantLease(GrantLeaseResponse { revision, lease: id, ttl_seconds }))
 }
 
-/// Renews a long lease, if it was granted by the entry `granted_at`. `at` is the index of the entry
-/// that renews it.
+/// Renews a long lease, provided that it was granted by the entry at `granted_at`. `at` is the
+/// index of the renewing entry.
 ///
 /// # Errors
 ///
@@ -54,7 +54,7 @@ pub(crate) fn renew(
     Ok(Response::RenewLease)
 }
 
-/// Writes a lease whose TTL begins at this entry.
+/// Writes a lease whose TTL starts at this entry.
 fn start(writer: &mut Writer, lease: Lease, at: Index) {
     let lease = Lease { renewed_at: at, tick: writer.leases.ticks, ..lease };
     lease.write(&mut writer.overlay);
@@ -74,8 +74,8 @@ pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
     Ok(Response::RevokeLease { revision: writer.seen_revision() })
 }
 
-/// Deletes a lease and all its keys in one revision. This has no budget: a lease never has more
-/// keys than one revision may delete.
+/// Deletes a lease and all its keys in one revision. No budget applies, because a lease never has
+/// more keys than one revision may delete.
 fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     let mut found = Vec::new();
     for key in keys(&writer.overlay, lease.id) {
@@ -91,8 +91,8 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Applies what a leader measured. It has no effect if the entry has another term than the one in
-/// which the time was measured: a later leader has begun the TTLs again.
+/// Applies an expiry or clock tick. This is a no-op if the entry's term differs from the term in
+/// which the time was measured, because a later leader has restarted the TTLs.
 pub(crate) fn pass_time(
     writer: &mut Writer,
     request: &LeaseTimeRequest,

@@ -1,8 +1,8 @@
-//! Measures what a write costs beyond its own size, before it is in the log.
+//! Estimates what a write costs beyond its own size, before it is proposed.
 //!
-//! Every replica rejects a write that costs too much, but has to read the keys to find that
-//! out. So the node that got the request measures the write first, in its own state. The
-//! replicas still check it: the state may have changed when the write is applied.
+//! Every replica rejects a write that is too expensive, but has to read the keys to find out. So
+//! the node that receives the request first measures the write against its local state. Replicas
+//! still check it, because the state may have changed by the time the write is applied.
 
 use std::borrow::Cow;
 
@@ -15,15 +15,15 @@ use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, 
 /// What a write costs beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCost {
-    /// The values that it writes again (`ignore_value`), in bytes.
+    /// The size of the values that it rewrites (`ignore_value`), in bytes.
     pub rewritten_bytes: u64,
-    /// Whether much is read for its response.
+    /// Whether building its response takes a large read.
     pub is_response_large: bool,
 }
 
-/// Whether a write may cost much more than its own size: it deletes a large range, writes values
-/// again, or returns more than one value.
-pub(crate) fn may_cost_much(
+/// Whether a write may cost much more than its own size: it deletes a large range, rewrites values,
+/// or returns more than one value.
+pub(crate) fn may_be_expensive(
     operation: &Operation,
     is_small_range: &dyn Fn(&KeyRange) -> bool,
 ) -> bool {
@@ -36,7 +36,7 @@ pub(crate) fn may_cost_much(
                 RequestOp::Put(put) if put.ignore_value => u64::MAX,
                 RequestOp::Put(put) => u64::from(put.prev_kv),
                 RequestOp::DeleteRange(deletion) => values_of_deletion(deletion, is_small_range),
-                RequestOp::Txn(_) => unreachable!("its steps are visited instead"),
+                RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
             });
             values > 1
         }
@@ -52,8 +52,8 @@ pub(crate) fn may_cost_much(
     }
 }
 
-/// How many values of a deletion are in the response. A deletion of a large range counts as
-/// `u64::MAX`, since it costs much even without values in the response.
+/// How many values a delete returns. A delete of a large range counts as `u64::MAX`, because it is
+/// expensive even if it returns none.
 fn values_of_deletion(
     deletion: &DeleteRangeRequest,
     is_small_range: &dyn Fn(&KeyRange) -> bool,
@@ -65,12 +65,12 @@ fn values_of_deletion(
     }
 }
 
-/// How many values of a range are in the response; `u64::MAX` if that is not known.
+/// How many values a range returns, or `u64::MAX` if unknown.
 fn values_read(range: &KeyRange) -> u64 {
     if range.is_single() { 1 } else { u64::MAX }
 }
 
-/// Measures a write, and rejects it if it costs too much.
+/// Measures a write, and rejects it if it is too expensive.
 pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<WriteCost, Failed> {
     let of_step = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let txn = match operation {
@@ -100,8 +100,8 @@ pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<Wri
     Ok(WriteCost { rewritten_bytes: rewritten_bytes(before, &txn)?, is_response_large })
 }
 
-/// How many bytes of values a transaction writes again. The costlier branch counts, since the state
-/// may have changed when the transaction is applied.
+/// How many bytes of values a transaction rewrites. It is charged for its more expensive branch,
+/// because the state may have changed by the time it is applied.
 fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> Result<u64, Failed> {
     let mut budget = ReadBudget::of(MAX_REWRITTEN_BYTES);
     let bytes = read_within(before, &mut budget, CHANGED_ROW_OVERHEAD, |before| {
@@ -113,6 +113,6 @@ fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> Result<u64, Failed
             _ => 0,
         }))
     })?;
-    // If the budget is used up, some values were not read. No replica writes more than the limit.
+    // If the budget ran out, some values were not read. No replica writes more than the limit.
     Ok(if budget.bytes == 0 { MAX_REWRITTEN_BYTES } else { bytes })
 }

@@ -1,4 +1,4 @@
-//! Executes commands. This is the only layer that changes the replicated state.
+//! Executes the commands in the log.
 //!
 //! [`Executor::execute`] authorizes a command, checks the alarms, and dispatches to [`txn`],
 //! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers the rows of a
@@ -15,7 +15,7 @@ pub(crate) mod txn;
 pub(crate) mod writer;
 
 use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::{SnapshotSink, StateMachine, StorageError};
+use raft_storage::StorageError;
 
 use crate::exec::compaction::compact;
 use crate::exec::txn::ResponseReads;
@@ -38,7 +38,7 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes one command. The writer holds its changes until the next commit.
+    /// Executes one command. The writer buffers its changes until the next commit.
     pub fn execute(
         &self,
         writer: &mut Writer,
@@ -47,7 +47,7 @@ impl Executor<'_> {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Reply, StorageError> {
-        // Also for a command that is rejected: an older release could not read it in the log.
+        // Even if the command is rejected, an older release could not read it from the log.
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, applied, caller, operation, reads) {
             Ok(response) => Ok(response),
@@ -66,7 +66,7 @@ impl Executor<'_> {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Response, Failed> {
-        // The proposer has checked the request already, but the state must not depend on that.
+        // The proposer has already checked the request, but the state must not depend on that.
         if writer.auth.restricts(caller) {
             writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;
         }
@@ -95,7 +95,7 @@ impl Executor<'_> {
             }
             Operation::Alarm(request) => {
                 let AlarmRequest { action, alarm, source } = request;
-                // The member was removed after it proposed this, so it could not clear the alarm.
+                // The member was removed after proposing this, so it could never clear the alarm.
                 if action == AlarmAction::Raise
                     && source == AlarmSource::Member
                     && self.applied.membership.removed.contains(&alarm.member)
@@ -147,9 +147,9 @@ impl Executor<'_> {
         member: NodeId,
         attributes: &MemberAttributes,
     ) -> Result<(), KvError> {
-        // A replica that started empty knows no members before the first membership entry.
-        // Attributes that were set before it belong to founding members. They must be stored here
-        // too, so that the states are equal.
+        // A replica that started empty knows no members until the first membership entry.
+        // Attributes set before that entry belong to initial members, and must be stored here too,
+        // or the replicas would diverge.
         let known = &self.applied.membership.members;
         if !known.is_empty() && !known.contains_key(&member) {
             return Err(KvError::MemberNotFound);

@@ -1,14 +1,14 @@
-//! Executes puts, deletions and transactions, and writes their changes.
+//! Executes puts, deletes and transactions.
 //!
 //! A transaction runs in three phases, as in etcd:
 //!
-//! 1. All comparisons, also of nested transactions, are evaluated on the state before the
-//!    transaction. This decides which steps run.
+//! 1. All comparisons, including those of nested transactions, are evaluated against the state
+//!    before the transaction. This decides which steps run.
 //! 2. Those steps are checked against the same state, so that none of them can fail later.
 //! 3. They run in order. Each step sees the changes of the steps before it.
 //!
-//! The first two phases count what they read, including the keys to be deleted or replaced; see
-//! [`limits`](crate::limits).
+//! The first two phases charge what they read to a budget, including the keys to be deleted or
+//! replaced; see [`limits`](crate::limits).
 
 use std::cmp::Ordering;
 
@@ -33,12 +33,12 @@ use crate::types::response::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, ResponseOp, TxnResponse,
 };
 
-/// What may be read for the response to a command. The state never depends on it.
+/// The read budget for a command's response. The state never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseReads {
-    /// No client waits for the response on this replica, so nothing is read for it.
+    /// No client is waiting on this replica, so nothing is read for the response.
     Skip,
-    /// A client waits for the response. This much more may be read for it.
+    /// A client is waiting for the response, and this much of the budget remains.
     Within(ReadBudget),
     /// Reading for the response exceeded the budget.
     TooLarge,
@@ -57,7 +57,7 @@ impl ResponseReads {
         matches!(self, ResponseReads::Within(_))
     }
 
-    /// Reads a range that was checked. Returns an empty response if it is not to be read.
+    /// Reads a range that has already been checked. Returns an empty response if reads are skipped.
     fn range(
         &mut self,
         snapshot: Snapshot<'_>,
@@ -72,12 +72,12 @@ impl ResponseReads {
                 Ok(RangeResponse::default())
             }
             Err(Failed::Storage(error)) => Err(error),
-            // A transaction must not be applied in part.
+            // A transaction must never be partially applied.
             Err(Failed::Request(error)) => panic!("a checked range was rejected: {error}"),
         }
     }
 
-    /// The previous version of a key for the response. `None` if it is not to be read.
+    /// Returns a key's previous version for the response, or `None` if reads are skipped.
     fn previous(&mut self, key: &Bytes, version: &Version) -> Option<KeyValue> {
         let ResponseReads::Within(budget) = self else { return None };
         let bytes = READ_ROW_OVERHEAD + (key.len() + version.value.len()) as u64;
@@ -89,7 +89,7 @@ impl ResponseReads {
         Some(version.to_kv(key))
     }
 
-    /// The response, or [`Response::TooLarge`] if a part of it was not read.
+    /// Returns the response, or [`Response::TooLarge`] if part of it was not read.
     fn or_too_large(self, response: Response, revision: i64) -> Response {
         match self {
             ResponseReads::TooLarge => Response::TooLarge { revision },
@@ -98,7 +98,7 @@ impl ResponseReads {
     }
 }
 
-/// Executes a put. One previous value always fits into the response.
+/// Executes a put. A single previous value always fits in the response.
 pub(crate) fn put(
     writer: &mut Writer,
     request: &PutRequest,
@@ -161,8 +161,8 @@ pub(crate) fn txn(
     Ok(reads.or_too_large(Response::Txn(response), revision))
 }
 
-/// Checks before a proposal that a transaction does not touch too much of this state or read too
-/// much for its response. Returns whether it reads little for the response.
+/// Checks, before proposing, that a transaction neither touches too much of this state nor reads
+/// too much for its response. Returns whether the response read is small.
 pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<bool, Failed> {
     let mut budget = ReadBudget::of(MAX_TOUCHED_BYTES);
     let taken = evaluate(before, request, &mut budget)?;
@@ -204,7 +204,9 @@ pub(crate) fn read_txn(
     let mut responses = Vec::new();
     read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
         taken.try_each(request, &mut |step| {
-            let RequestOp::Range(request) = step else { unreachable!("it only reads") };
+            let RequestOp::Range(request) = step else {
+                unreachable!("the transaction is read-only")
+            };
             responses.push(ResponseOp::Range(range(snapshot, request)?));
             Ok(())
         })
@@ -215,7 +217,7 @@ pub(crate) fn read_txn(
 /// Which branch a transaction takes.
 struct TakenBranch {
     succeeded: bool,
-    /// The same for the nested transactions in that branch, in order.
+    /// The branches taken by the nested transactions in that branch, in order.
     nested: Vec<TakenBranch>,
 }
 
@@ -292,8 +294,8 @@ fn compare_all(before: Snapshot<'_>, request: &TxnRequest) -> Result<TakenBranch
     Ok(taken)
 }
 
-/// Whether every key of the range meets the condition. For a range without keys, the condition is
-/// evaluated on [`Version::MISSING`]. No condition on a value holds for that.
+/// Whether every key in the range meets the condition. An empty range is evaluated as
+/// [`Version::MISSING`], for which no value condition holds.
 fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, Failed> {
     let mut any = false;
     for found in before.keys(&compare.range, before.revision)? {
@@ -323,8 +325,8 @@ fn matches(compare: &Compare, version: &Version) -> bool {
     }
 }
 
-/// Checks a step that will run. The keys that it deletes or replaces are read, so that the budget
-/// counts them. A single key is read only if `is_counted` is true.
+/// Checks a step that will run. Reads the keys that it deletes or replaces, to charge them to the
+/// budget. A single key is read only if `is_counted` is true.
 fn check_step(
     before: Snapshot<'_>,
     step: &RequestOp,
@@ -336,19 +338,19 @@ fn check_step(
         RequestOp::Put(put) => check_put_against_state(before, put, is_counted, puts),
         RequestOp::DeleteRange(delete) if delete.range.is_single() && !is_counted => Ok(()),
         RequestOp::DeleteRange(delete) => read_all(before, &delete.range),
-        RequestOp::Txn(_) => unreachable!("its steps are visited instead"),
+        RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
     }
 }
 
-/// Reads keys, so that the budget counts them.
+/// Reads keys only to charge them to the budget.
 fn read_all(before: Snapshot<'_>, range: &KeyRange) -> Result<(), Failed> {
     before.keys(range, before.revision)?.try_for_each(|found| found.map(drop))?;
     Ok(())
 }
 
-/// What the puts of one command write together.
+/// Running totals over the puts of one command.
 struct PutTotals {
-    /// The budget for values that are written again.
+    /// The budget for rewritten values.
     rewritten: ReadBudget,
     leases: LeaseGrowth,
 }
@@ -409,9 +411,9 @@ fn do_steps(
     Ok(TxnResponse { revision: 0, succeeded: taken.succeeded, responses })
 }
 
-/// Writes the key. It was checked that a key that must exist did exist before the transaction. An
-/// earlier step may have deleted it since: a deletion without an upper bound is not checked against
-/// puts. Then there is no value to keep. (An etcd server crashes here.)
+/// Writes the key. A key that must exist is known to have existed before the transaction, but an
+/// earlier step may have deleted it since, because an unbounded delete is not checked against puts.
+/// In that case there is no value to keep. (etcd crashes here.)
 fn do_put(
     writer: &mut Writer,
     request: &PutRequest,

@@ -16,8 +16,8 @@ use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::Applied;
 
-/// Writes the changes of one batch of commands. It holds the state after the commands applied so
-/// far, committed or not.
+/// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
+/// whether committed or not.
 pub(crate) struct Writer {
     pub overlay: Overlay,
     pub counts: Counts,
@@ -25,13 +25,13 @@ pub(crate) struct Writer {
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
-    /// The alarms that are raised.
+    /// The active alarms.
     pub alarms: Alarms,
     /// Totals of all leases.
     pub leases: LeaseTotals,
     /// Users and roles.
     pub auth: AuthState,
-    /// The number of changes of the current command. They belong to the next revision.
+    /// The number of changes made by the current command. They belong to the next revision.
     changes: u32,
 }
 
@@ -59,13 +59,13 @@ impl Writer {
         }
     }
 
-    /// The latest revision as seen by the current command: one higher when it has changed
-    /// something.
+    /// The latest revision as seen by the current command, which is one higher once the command has
+    /// changed something.
     pub fn seen_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
     }
 
-    /// Ends the current command. If it has changes, they become one revision.
+    /// Finishes the current command. Its changes, if any, become one revision.
     pub fn finish(&mut self) {
         self.revision = self.seen_revision();
         self.changes = 0;
@@ -91,7 +91,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes keys, given with their latest versions.
+    /// Deletes keys. `found` pairs each key with its latest version.
     pub fn delete(&mut self, found: Vec<(Bytes, Version)>) -> Result<(), StorageError> {
         for (key, old) in found {
             let at = self.next_change();
@@ -109,7 +109,7 @@ impl Writer {
 
     fn record(&mut self, at: Change, kind: ChangeKind, key: Bytes, ended: Option<&Version>) {
         write_change(&mut self.overlay, at, kind, key, ended);
-        self.changes = self.changes.checked_add(1).expect("a command makes fewer changes");
+        self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
 }
 
@@ -122,8 +122,8 @@ pub(crate) fn write_change(
     ended: Option<&Version>,
 ) {
     let id = Bytes::copy_from_slice(&at.encode());
-    // A read at an old revision finds a key's history by the marks, which are rows with the key
-    // and a change. So it need not follow all changes of the key back from the latest one.
+    // A read at an old revision enters a key's history through the marks, which are keyed by key
+    // and change, so it does not have to follow every change back from the latest one.
     let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
     if is_marked {
         overlay.put(MARKS, mark_key(&key, at), Bytes::new());

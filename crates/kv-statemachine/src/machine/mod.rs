@@ -18,27 +18,27 @@ use crate::exec::txn::ResponseReads;
 use crate::exec::writer::Writer;
 use crate::machine::reader::KvReader;
 use crate::mvcc::counts::Counts;
-use crate::mvcc::overlay::{Overlay, RecentRows};
-use crate::mvcc::rows::SPACE_NAMES;
+use crate::mvcc::overlay::{Overlay, RowCache};
+use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
 use crate::state::meta::{self, Applied};
 use crate::types::response::Reply;
 
-/// How many changes a batch examines for a compaction in progress, by default.
+/// The default number of changes that each batch examines for a pending compaction.
 const REMOVAL_PACE: u32 = 256;
-/// An idle run examines this many times more changes than a batch.
+/// An idle run examines this many times as many changes as a batch.
 const IDLE_FACTOR: usize = 16;
 
-/// A batch of entries that writes more than this, in bytes, is written to the store in parts. An
-/// entry may write much more than its own size.
+/// A batch of entries that writes more than this many bytes is split into several commits. An entry
+/// can write far more than its own size.
 const COMMIT_BYTES: usize = 32 << 20;
 
 /// The replicated key-value store on a [`StateStore`].
 ///
-/// The changes of a batch of entries are one commit, an atomic write to the store. If they are
-/// large, they are several commits. Each commit contains the position that it reaches.
-/// [`KvReader`]s see the state after each commit.
+/// Each batch of entries becomes one commit, an atomic write to the store, or several commits if
+/// its changes are large. Every commit records the log position that it reaches. [`KvReader`]s see
+/// the state after each commit.
 pub struct KvStateMachine {
     store: Arc<dyn StateStore>,
     /// The last applied position, and the membership as of it.
@@ -46,64 +46,64 @@ pub struct KvStateMachine {
     /// The state after the last commit.
     current: KvView,
     reader: KvReader,
-    /// Recently written rows, which the next commands often need.
-    recent: RecentRows,
+    /// A cache of recently written rows, which the next commands often need.
+    recent: RowCache,
     /// See [`KvStateMachine::set_removal_pace`].
     removal_pace: usize,
 }
 
 impl KvStateMachine {
-    /// The names of the spaces that the store must be opened with, in this order. `mvcc/mod.rs`
-    /// describes them.
-    pub const SPACES: [&'static str; 6] = SPACE_NAMES;
+    /// The names of the keyspaces that the store must be opened with, in order. They are described
+    /// in `mvcc/mod.rs`.
+    pub const KEYSPACES: [&'static str; 6] = KEYSPACE_NAMES;
 
-    /// Opens the state in a store. A new store begins with `bootstrap`: the position and the
-    /// membership with which the log of a new node begins.
+    /// Opens the state in a store. A new store is initialized from `bootstrap`, the position and
+    /// membership at which a new node's log starts.
     ///
     /// Reads all keys once to count them.
     ///
     /// # Errors
     ///
-    /// If the disk fails, or a newer version wrote the state.
+    /// If the disk fails, or the state was written by a newer version.
     pub fn open(
         store: Arc<dyn StateStore>,
         bootstrap: SnapshotMeta,
     ) -> Result<KvStateMachine, StorageError> {
         let view = store.view();
         if Applied::read(view.as_ref())?.is_none() {
-            let mut overlay = Overlay::new(view, RecentRows::default());
+            let mut overlay = Overlay::new(view, RowCache::default());
             meta::initialize(&mut overlay, &bootstrap);
             store.commit(overlay.finish().0)?;
         }
         let (applied, current) = load(store.as_ref())?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
-        let recent = RecentRows::default();
+        let recent = RowCache::default();
         Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace })
     }
 
-    /// Sets how many changes each batch of entries examines, at least 1, to remove compacted
-    /// history. The default is 256. A batch always examines at least two changes for each of its
-    /// entries, so that the removal is faster than the writes. Replicas may have different values.
+    /// Sets how many changes each batch of entries examines to remove compacted history. The
+    /// minimum is 1 and the default is 256. A batch always examines at least two changes per entry,
+    /// so that removal outpaces writes. Replicas may use different values.
     pub fn set_removal_pace(&mut self, changes: u32) {
         self.removal_pace = changes.max(1) as usize;
     }
 
-    /// A reader for other threads.
+    /// Returns a reader for use on other threads.
     pub fn reader(&self) -> KvReader {
         self.reader.clone()
     }
 
-    /// A writer over the current state. It takes the recent rows out of `self`, and
-    /// [`KvStateMachine::commit`] puts them back.
+    /// Returns a writer on top of the current state. This takes the row cache out of `self`, and
+    /// [`KvStateMachine::commit`] puts it back.
     fn writer(&mut self) -> Writer {
         let recent = std::mem::take(&mut self.recent);
         let current = &self.current;
         current.writer(Overlay::new(current.view.clone(), recent))
     }
 
-    /// Commits the writer's changes and publishes the new state to the readers. Also continues the
-    /// removal of compacted history, and examines at most `max_examined` changes for that.
+    /// Commits the writer's changes and publishes the new state to readers. Also continues removing
+    /// compacted history, examining at most `max_examined` changes.
     fn commit(
         &mut self,
         mut writer: Writer,
@@ -130,8 +130,8 @@ impl KvStateMachine {
         Ok(())
     }
 
-    /// Whether the history up to a compact revision may be removed. Watchers may still need the
-    /// changes that the watch hub has not read yet, and those of the commit in progress.
+    /// Whether history up to a compact revision may be removed. Watchers may still need the changes
+    /// that the watch hub has not read yet, including those of the commit in progress.
     fn may_remove(&self, compact_revision: i64) -> bool {
         let read_through = self.reader.watch_hub().read_through();
         let removable = read_through.min(self.current.revision());
@@ -179,7 +179,7 @@ impl StateMachine for KvStateMachine {
                         planted!(ChecksOnlyOuterTxn, let caller = writer.trust(caller, &operation));
                         planted!(AcceptsOldAuthRevision, let caller = caller.without_revision());
                         planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
-                        planted!(ObeysExpiryOfEarlierTerm, let operation = operation.as_of(entry));
+                        planted!(ObeysExpiryOfEarlierTerm, let operation = operation.in_term_of(entry));
                         planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
                         let reads = ResponseReads::new(is_awaited(entry));
                         Some(executor.execute(
@@ -210,7 +210,7 @@ impl StateMachine for KvStateMachine {
         self.store.flush()
     }
 
-    /// Continues to remove compacted history.
+    /// Continues removing compacted history.
     fn idle(&mut self) -> Result<bool, StorageError> {
         if self.current.is_compaction_finished() {
             return Ok(false);
@@ -228,7 +228,7 @@ impl StateMachine for KvStateMachine {
     }
 
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        self.recent = RecentRows::default();
+        self.recent = RowCache::default();
         self.store.install(snapshot)?;
         (self.applied, self.current) = load(self.store.as_ref())?;
         self.reader.publish(self.current.clone());
@@ -255,7 +255,7 @@ impl SnapshotJob for KvSnapshotJob {
     }
 }
 
-/// Reads the state of a store.
+/// Loads the state from a store.
 fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;

@@ -1,16 +1,15 @@
 //! The handle through which other threads read and watch the store.
 
-use raft_storage::StateView;
 use std::sync::{Arc, OnceLock};
 
-use crate::exec::measure::may_cost_much;
+use crate::exec::measure::may_be_expensive;
 use crate::read::view::{KvView, LatestView};
 use crate::state::alarms::Alarms;
 use crate::types::auth::{AuthEvent, AuthStatus};
 use crate::types::request::{KeyRange, Operation};
 use crate::watch::WatchHub;
 
-/// Returns views of the store's latest state to other threads. Clones read the same store.
+/// Gives other threads views of the store's latest state. Clones read the same store.
 #[derive(Clone)]
 pub struct KvReader(Arc<Shared>);
 
@@ -29,26 +28,26 @@ impl KvReader {
         KvReader(Arc::new(Shared { latest, watch_hub, auth_observer: OnceLock::new() }))
     }
 
-    /// The state after the latest apply. This is cheap: it copies a few pointers.
+    /// Returns the latest applied state. This is cheap: it only copies pointers.
     pub fn view(&self) -> KvView {
         self.0.latest.read().clone()
     }
 
-    /// The alarms that are raised after the latest apply. This is cheaper than [`KvReader::view`]:
-    /// a caller that drops a view may have to free the data of an old state.
+    /// Returns the currently active alarms. This is cheaper than [`KvReader::view`], because
+    /// dropping a view may have to free the data of an old state.
     pub fn alarms(&self) -> Alarms {
         self.0.latest.read().alarms.clone()
     }
 
-    /// The status of authentication after the latest apply. As cheap as [`KvReader::alarms`].
+    /// Returns the current authentication status. As cheap as [`KvReader::alarms`].
     pub fn auth_status(&self) -> AuthStatus {
         self.0.latest.read().auth.status()
     }
 
-    /// Sets the function that is told about logins and changes of users. The thread that applies
-    /// entries calls it, so it must return quickly. Only the first call has an effect.
+    /// Registers a callback for logins and auth changes. It runs on the apply thread, so it must
+    /// return quickly. Only the first registration takes effect.
     pub fn observe_auth(&self, observer: impl Fn(AuthEvent<'_>) + Send + Sync + 'static) {
-        // An error means that a function is set already.
+        // An error means that a callback is already registered.
         let _ = self.0.auth_observer.set(Box::new(observer));
     }
 
@@ -61,14 +60,14 @@ impl KvReader {
     /// Whether a write may cost much more than its own size, so that it must be
     /// [measured](KvView::measure) before it is proposed.
     pub fn must_measure(&self, operation: &Operation) -> bool {
-        // Most writes name single keys and need no view.
-        may_cost_much(operation, &KeyRange::is_single) && {
+        // Most writes touch single keys and need no view.
+        may_be_expensive(operation, &KeyRange::is_single) && {
             let view = self.view();
-            may_cost_much(operation, &|range| view.is_small_range(range))
+            may_be_expensive(operation, &|range| view.is_small_range(range))
         }
     }
 
-    /// Gives new changes to the watchers of this store.
+    /// The hub that delivers new changes to this store's watchers.
     pub fn watch_hub(&self) -> &WatchHub {
         &self.0.watch_hub
     }

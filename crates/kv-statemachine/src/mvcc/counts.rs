@@ -1,7 +1,7 @@
-//! Counts the keys of a range without a list of all keys.
+//! An index that counts the keys in a range without holding every key in memory.
 //!
-//! The keys are divided into buckets of at most [`BUCKET_MAX`] neighbouring keys. The memory has
-//! only each bucket's lower bound and its count, in a tree with sums:
+//! Keys are grouped into buckets of at most [`BUCKET_MAX`] adjacent keys. Only each bucket's lower
+//! bound and count are held in memory, in a tree of partial sums:
 //!
 //! ```text
 //!                      ┌─────────────┬──────────────┐
@@ -13,13 +13,13 @@
 //!   └──────────────────┴──────────────┘    └──────────────┴───────────────┘
 //! ```
 //!
-//! To count a range, whole buckets are summed, and only the keys of the two buckets at its edges
-//! are read. So the cost does not depend on the size of the range or of its history. The memory is
-//! a few bytes for each hundred keys.
+//! Counting a range sums the whole buckets and reads only the keys in the two edge buckets, so the
+//! cost is independent of the size of the range and of its history. The index takes a few bytes per
+//! hundred keys.
 //!
-//! A clone shares all nodes and is cheap. A change copies the shared nodes on its path. So each
-//! published state has its own index. The shape of the tree depends on the order of the changes,
-//! but the counts do not.
+//! The tree is copy-on-write: clones are cheap and share all nodes, and a change copies the nodes
+//! on its path. Each published view thus has its own index. The shape of the tree depends on the
+//! order of changes, but the counts do not.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use raft_storage::{Order, StateView, StorageError};
 
 use crate::mvcc::rows::LATEST;
 
-/// The counts of the keys that exist now. These are the keys in the space `latest`.
+/// Counts the live keys, which are those in the `latest` keyspace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counts {
     tree: CountTree,
@@ -53,7 +53,7 @@ impl Counts {
         Ok(Counts { tree: CountTree::build(buckets) })
     }
 
-    /// How many keys there are.
+    /// The total number of keys.
     pub fn total(&self) -> u64 {
         self.tree.total()
     }
@@ -79,8 +79,8 @@ impl Counts {
         self.tree.remove(key);
     }
 
-    /// An upper bound of [`Counts::count`], without reading keys. It is too high by at most the
-    /// keys of two buckets.
+    /// Returns an upper bound on [`Counts::count`] without reading keys. It overestimates by at
+    /// most two buckets.
     pub fn at_most(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
         let (from, _) = self.tree.find(start);
         let to = end.map_or(self.total(), |end| {
@@ -90,7 +90,7 @@ impl Counts {
         to.saturating_sub(from)
     }
 
-    /// The number of keys in `view` from `start` up to, not including, `end`.
+    /// Counts the keys of `view` in `[start, end)`.
     pub fn count(
         &self,
         view: &dyn StateView,
@@ -112,7 +112,7 @@ impl Counts {
     }
 }
 
-/// The number of keys of a bucket before a key in its bounds.
+/// Counts the keys in a bucket that sort before `key`, which must be within the bucket's bounds.
 fn before(view: &dyn StateView, bucket: &Bucket, key: &[u8]) -> Result<u64, StorageError> {
     if bucket.count == 0 { Ok(0) } else { count_by_scan(view, &bucket.low, key) }
 }
@@ -129,14 +129,14 @@ fn count_by_scan(view: &dyn StateView, start: &[u8], end: &[u8]) -> Result<u64, 
     Ok(count)
 }
 
-/// The lowest key, with which the first bucket starts.
+/// The lowest key, where the first bucket starts.
 fn lowest() -> Bytes {
     Bytes::new()
 }
 
 /// A bucket with more keys is split.
 const BUCKET_MAX: u64 = 256;
-/// Two neighbouring buckets in one leaf with fewer keys in total are merged.
+/// Two adjacent buckets in a leaf are merged if together they have fewer keys than this.
 const BUCKET_MERGE: u64 = BUCKET_MAX / 4;
 /// A node with more entries is split.
 const FANOUT: usize = 64;
@@ -144,15 +144,15 @@ const FANOUT: usize = 64;
 /// A bucket with its bounds.
 #[derive(Debug)]
 struct Bucket {
-    /// The lower bound of its keys.
+    /// The inclusive lower bound.
     pub low: Bytes,
-    /// The upper bound of its keys, not included. `None` for the last bucket.
+    /// The exclusive upper bound, or `None` for the last bucket.
     pub high: Option<Bytes>,
-    /// The number of its keys.
+    /// The number of keys.
     pub count: u64,
 }
 
-/// Buckets in the order of their keys: a B+ tree with sums. Clones share nodes until they change.
+/// A copy-on-write B+ tree of buckets in key order, with partial sums.
 ///
 /// Invariants: every node has an entry. An entry's sum is the sum of everything below it. The
 /// entries' starts ascend. The first entry of a node begins with the node's lower bound, and its
@@ -172,7 +172,7 @@ struct Node {
 struct Entry {
     start: Bytes,
     sum: u64,
-    /// `None`: the entry is a bucket.
+    /// `None` if the entry is a bucket.
     below: Option<Arc<Node>>,
 }
 
@@ -197,12 +197,12 @@ impl CountTree {
         CountTree { root: Arc::new(Node { entries: level }), total }
     }
 
-    /// How many keys there are.
+    /// The total number of keys.
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The bucket of a key, and the number of keys in the buckets before it.
+    /// Returns the number of keys in the buckets before a key's bucket, and that bucket.
     pub fn find(&self, key: &[u8]) -> (u64, Bucket) {
         let mut before = 0;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
@@ -240,7 +240,7 @@ impl CountTree {
     ///
     /// If no key is left.
     pub fn remove(&mut self, key: &[u8]) {
-        assert!(self.total > 0, "a key is removed that was never added");
+        assert!(self.total > 0, "removed a key that was never added");
         self.total -= 1;
         let root = Arc::make_mut(&mut self.root);
         root.remove(key);
@@ -249,9 +249,9 @@ impl CountTree {
         }
     }
 
-    /// Splits the bucket of `key` at `middle`, with `lower` keys below that.
+    /// Splits the bucket containing `key` at `middle`, leaving `lower` keys in the lower half.
     pub fn split(&mut self, key: &[u8], middle: &[u8], lower: u64) {
-        // The key may be a slice of a large command or row, which must not stay in memory.
+        // The key may be a slice of a large command or row, which must not be pinned in memory.
         let middle = Bytes::copy_from_slice(middle);
         let root = Arc::make_mut(&mut self.root);
         if let Some(right) = root.split(key, middle, lower) {
@@ -294,7 +294,7 @@ impl Node {
     fn remove(&mut self, key: &[u8]) {
         let position = self.position_of(key);
         let entry = &mut self.entries[position];
-        assert!(entry.sum > 0, "a key is removed that was never added");
+        assert!(entry.sum > 0, "removed a key that was never added");
         entry.sum -= 1;
         if let Some(below) = &mut entry.below {
             Arc::make_mut(below).remove(key);
@@ -357,16 +357,16 @@ mod tests {
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
-    use crate::mvcc::overlay::{Overlay, RecentRows};
-    use crate::mvcc::rows::SPACE_NAMES;
+    use crate::mvcc::overlay::{Overlay, RowCache};
+    use crate::mvcc::rows::KEYSPACE_NAMES;
     use crate::testing::random::Rng;
 
     fn empty() -> Overlay {
-        let store = MemoryState::open(&MemoryDisk::new(), &SPACE_NAMES);
-        Overlay::new(store.expect("a new store opens").view(), RecentRows::default())
+        let store = MemoryState::open(&MemoryDisk::new(), &KEYSPACE_NAMES);
+        Overlay::new(store.expect("a new store opens").view(), RowCache::default())
     }
 
-    /// Random keys are added and deleted. Every count equals that of a plain set, also after the
+    /// Adds and deletes random keys, and compares every count with a plain set, including after the
     /// index is rebuilt.
     #[test]
     fn counts_equal_those_of_a_set() {

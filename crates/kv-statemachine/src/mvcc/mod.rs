@@ -1,8 +1,8 @@
-//! Multi-version storage of keys on an ordered store.
+//! Multi-version concurrency control (MVCC): versioned keys on an ordered store.
 //!
-//! Every transaction that writes raises the revision by one. Its changes are numbered from 0 (the
+//! Every transaction that writes increments the revision. Its changes are numbered from 0 (the
 //! sub-revision). A version of a key is current from the revision that wrote it (its *mod
-//! revision*) up to, not including, the revision that replaced or deleted it (its *end*).
+//! revision*) until, but excluding, the revision that replaced or deleted it (its *end*).
 //!
 //! ```text
 //!   revision        2     3     4     5     6     7
@@ -20,34 +20,34 @@
 //!
 //! # Layout
 //!
-//! Six spaces of a [`StateStore`](raft_storage::StateStore):
+//! The store uses six keyspaces of a [`StateStore`](raft_storage::StateStore):
 //!
-//! | space | key | value |
+//! | keyspace | key | value |
 //! |---|---|---|
 //! | `meta` | a name | see [`meta`](crate::state::meta) |
-//! | `latest` | the key as it is | a version: *create, mod, sub, version, lease*, value |
+//! | `latest` | the raw key | a version: *create, mod, sub, version, lease*, value |
 //! | `changes` | revision u64, sub u32 | kind u8, *previous mod, previous sub* unless it created, key |
 //! | `ended` | revision u64, sub u32 | the version that this change ended |
 //! | `marks` | escaped key, revision u64, sub u32 | nothing |
 //! | `leases` | a kind and a number | see [`leases`](crate::state::leases) |
 //!
-//! Fixed numbers are big-endian, so that they sort as numbers. Those in italics are LEB128 varints
-//! (a lease as its two's complement). An escaped key has `00 FF` for each `00` and ends with `00
-//! 01`. So escaped keys sort as the keys do, and none is a prefix of another. The marks of a key
-//! are adjacent, in the order of their revisions.
+//! Fixed-width numbers are big-endian, so they sort numerically. Those in italics are LEB128
+//! varints (a lease id as its two's complement). Escaping replaces each `00` with `00 FF` and
+//! appends `00 01`, so escaped keys sort like the originals and none is a prefix of another. A
+//! key's marks are adjacent, in revision order.
 //!
 //! A put moves the version that it replaces from `latest` to `ended`, so each version is in exactly
-//! one place. Rows of `changes` and `ended` are added at the end, which costs an ordered store much
-//! less than a row in the middle of a space.
+//! one place. Rows in `changes` and `ended` are appended, which is much cheaper for an ordered
+//! store than inserting in the middle of a keyspace.
 //!
-//! A read of the latest state uses only `latest`, so its cost does not depend on the length of the
-//! history. For an older revision, the changes of a key form a list from the newest to the oldest:
-//! the version that a change ended names the change that wrote it. `marks` are the places where a
-//! read enters this list: each deletion, and the change that ended every eighth version. So a read
-//! looks at eight changes of a key at most, however many there are.
+//! Reading the latest state touches only `latest`, so its cost is independent of the length of the
+//! history. For older revisions, a key's changes form a linked list from newest to oldest: the
+//! version that a change ended points to the change that wrote it. `marks` are the entry points
+//! into this list: each deletion, and the change that ended every eighth version. A read therefore
+//! visits at most eight changes per key, however many there are.
 //!
-//! `changes` also lists what happened since a revision, for counts at older revisions, for
-//! compactions, for hashes and for notifications.
+//! `changes` also lists everything that happened since a revision, which is used for counts at
+//! older revisions, compactions, hashes and watches.
 
 pub(crate) mod counts;
 pub(crate) mod overlay;

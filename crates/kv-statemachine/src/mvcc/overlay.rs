@@ -9,27 +9,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_storage::{Keyspace, Mutation, Order, Scan, StateView, StorageError};
 
-use super::rows::{LATEST, SPACE_COUNT};
+use super::rows::{KEYSPACE_COUNT, LATEST};
 
-/// A view with uncommitted changes on top. It is a [`StateView`] itself, so a command reads the
-/// writes of earlier commands in its batch with the same code that reads a committed state.
+/// A view with uncommitted changes on top. It implements [`StateView`], so a command sees the
+/// writes of earlier commands in its batch through the same code that reads committed state.
 pub(crate) struct Overlay {
     base: Arc<dyn StateView>,
-    /// Recently written rows of the keyspace [`LATEST`], which has the current version of each key.
-    /// The base contains them too.
-    recent: RecentRows,
-    /// The new value by space and key, `None` for a deleted key.
-    changed: [BTreeMap<Bytes, Option<Bytes>>; SPACE_COUNT],
+    /// A cache of recently written rows of the [`LATEST`] keyspace, which holds the current version
+    /// of each key. The base contains these rows too.
+    recent: RowCache,
+    /// The new values by keyspace and key; `None` is a tombstone.
+    changed: [BTreeMap<Bytes, Option<Bytes>>; KEYSPACE_COUNT],
     /// The size of all written keys and values, in bytes.
     written: usize,
 }
 
 impl Overlay {
-    pub fn new(base: Arc<dyn StateView>, recent: RecentRows) -> Overlay {
+    pub fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
         Overlay { base, recent, changed: Default::default(), written: 0 }
     }
 
-    /// How many bytes were written. The batch to commit is at most that large.
+    /// The number of bytes written, which is an upper bound on the size of the batch.
     pub fn written(&self) -> usize {
         self.written
     }
@@ -44,9 +44,9 @@ impl Overlay {
         self.changed[usize::from(space.0)].insert(key, None);
     }
 
-    /// The changes as one atomic batch, in the order of spaces and keys, and the recent rows after
-    /// the commit.
-    pub fn finish(mut self) -> (Vec<Mutation>, RecentRows) {
+    /// Returns the changes as one atomic batch, ordered by keyspace and key, and the row cache as
+    /// of after the commit.
+    pub fn finish(mut self) -> (Vec<Mutation>, RowCache) {
         for (key, row) in &self.changed[usize::from(LATEST.0)] {
             self.recent.set(key, row.as_ref());
         }
@@ -96,10 +96,10 @@ impl StateView for Overlay {
     }
 }
 
-/// A scan over changes. `None` is a deleted key.
+/// A scan over changes. `None` is a tombstone.
 type Changed<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
 
-/// Merges two scans. If both have a key, the change counts.
+/// Merges two scans. If both contain a key, the change wins.
 struct Merge<'a> {
     base: Peekable<Scan<'a>>,
     changed: Peekable<Changed<'a>>,
@@ -134,19 +134,19 @@ impl Iterator for Merge<'_> {
     }
 }
 
-/// The size of one generation, in bytes. There are two.
+/// The size of each of the two generations, in bytes.
 const GENERATION_BYTES: usize = 8 * 1024 * 1024;
 
-/// The approximate memory of a row beyond its key and value, in bytes.
+/// The approximate per-row memory overhead on top of the key and value, in bytes.
 const ROW_OVERHEAD: usize = 128;
 
-/// A cache of recently written rows of the keyspace [`LATEST`]. A write of a key needs the row that
-/// it replaces, and reading that from the store costs more than the rest of the write. Each row is
-/// in the store too, so it may be dropped at any time.
+/// A cache of recently written rows of the [`LATEST`] keyspace. Writing a key requires the row that
+/// it replaces, and reading that row from the store costs more than the rest of the write. Every
+/// row is also in the store, so it can be evicted at any time.
 ///
-/// Rows are in two generations. When the young one is full it becomes the old one, and the rows in
-/// the previous old one are dropped.
-pub(crate) struct RecentRows {
+/// Rows are kept in two generations. When the young generation is full, it replaces the old one,
+/// whose rows are evicted.
+pub(crate) struct RowCache {
     young: BTreeMap<Bytes, Bytes>,
     old: BTreeMap<Bytes, Bytes>,
     /// The size of the young generation.
@@ -154,7 +154,7 @@ pub(crate) struct RecentRows {
     generation_bytes: usize,
 }
 
-impl RecentRows {
+impl RowCache {
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
         self.young.get(key).or_else(|| self.old.get(key))
     }
@@ -174,15 +174,15 @@ impl RecentRows {
             self.old = std::mem::take(&mut self.young);
             self.bytes = 0;
         }
-        // The key may be a slice of a large command, which must not stay in memory.
+        // The key may be a slice of a large command, which must not be pinned in memory.
         self.young.insert(Bytes::copy_from_slice(key), row.clone());
         self.bytes += size;
     }
 }
 
-impl Default for RecentRows {
-    fn default() -> RecentRows {
-        RecentRows {
+impl Default for RowCache {
+    fn default() -> RowCache {
+        RowCache {
             young: BTreeMap::new(),
             old: BTreeMap::new(),
             bytes: 0,
@@ -201,21 +201,21 @@ mod tests {
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
-    use crate::mvcc::rows::{CHANGES, SPACE_NAMES};
+    use crate::mvcc::rows::{CHANGES, KEYSPACE_NAMES};
 
     #[test]
     fn recent_rows_are_only_in_latest() {
-        let store = MemoryState::open(&MemoryDisk::new(), &SPACE_NAMES);
-        let mut recent = RecentRows::default();
+        let store = MemoryState::open(&MemoryDisk::new(), &KEYSPACE_NAMES);
+        let mut recent = RowCache::default();
         let row = Bytes::from_static(b"row");
         recent.set(b"key", Some(&row));
-        let overlay = Overlay::new(store.expect("it opens").view(), recent);
-        let get = |space| overlay.get(space, b"key").expect("the disk works");
+        let overlay = Overlay::new(store.expect("open store").view(), recent);
+        let get = |space| overlay.get(space, b"key").expect("access in-memory store");
         assert_eq!((get(LATEST), get(CHANGES)), (Some(row), None));
     }
 
-    fn recent(generation_bytes: usize) -> RecentRows {
-        RecentRows { generation_bytes, ..RecentRows::default() }
+    fn recent(generation_bytes: usize) -> RowCache {
+        RowCache { generation_bytes, ..RowCache::default() }
     }
 
     fn row(fill: u8) -> Bytes {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn old_rows_are_dropped() {
+    fn old_rows_are_evicted() {
         let mut recent = recent(10_000);
         recent.set(b"kept", Some(&row(0)));
         recent.set(b"lost", Some(&row(0)));
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn two_generations_are_filled_to_the_last_byte() {
         let key = |number: u16| number.to_be_bytes();
-        // Sixteen rows with keys of two bytes fill one generation.
+        // Sixteen rows with two-byte keys fill one generation.
         let mut recent = recent(16 * (2 + 100 + ROW_OVERHEAD));
         (0..32).for_each(|number| recent.set(&key(number), Some(&row(1))));
         assert!((0..32).all(|number| recent.get(&key(number)).is_some()));

@@ -1,10 +1,9 @@
-//! Executes range requests: order, limit, filters, count.
+//! Executes range requests: sorting, limits, filters and counts.
 
 use bytes::Bytes;
 
 use super::rows::Version;
 use super::snapshot::{Keys, ReadBudget, Snapshot, read_within};
-
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::{READ_ROW_OVERHEAD, SMALL_READ_BYTES};
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
@@ -13,7 +12,7 @@ use crate::types::response::{KeyValue, RangeResponse};
 /// A range that reads more keys than this is not small.
 const FEW_KEYS: i64 = 64;
 
-/// Executes a range request, or returns `None` if that might read much.
+/// Executes a range request, or returns `None` if it might be expensive.
 pub(crate) fn range_if_small(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
@@ -22,19 +21,19 @@ pub(crate) fn range_if_small(
     let stops_early = (1..=FEW_KEYS).contains(&request.limit)
         && !has_filters(request)
         && Plan::of(request, at_latest) != Plan::Everything;
-    // At the latest revision, a count reads few keys: there are sums for whole buckets of up to 256
-    // neighbouring keys.
+    // At the latest revision a count reads few keys, because the index has sums for whole buckets
+    // of up to 256 adjacent keys.
     let reads_few = at_latest && (request.count_only || stops_early);
     if !request.range.is_single() && !reads_few {
         return Ok(None);
     }
-    // Few keys may still have large values, so there is a budget. The count does not use it: it
-    // reads at most two buckets of keys, at the edges of the range, and keeps none of them.
+    // Even a few keys may have large values, hence the budget. The count is exempt: it reads at
+    // most the two buckets at the edges of the range, and retains none of their keys.
     let budget = &mut ReadBudget::of(SMALL_READ_BYTES);
     let read = |limited: Snapshot<'_>| range_and_count(limited, snapshot, request);
     match read_within(snapshot, budget, READ_ROW_OVERHEAD, read) {
         Err(Failed::Request(KvError::TooLarge)) => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
@@ -65,7 +64,7 @@ fn range_and_count(
         Plan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,
     };
-    // One key more than the limit shows whether there are more.
+    // Read one key past the limit to find out whether there are more.
     let wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
     let seen = collect(&mut keys, request, wanted, &mut response.kvs)?;
     let exhausted = response.kvs.len() < wanted;
@@ -98,8 +97,8 @@ enum Plan {
 impl Plan {
     fn of(request: &RangeRequest, at_latest: bool) -> Plan {
         match (request.sort_order, request.sort_target) {
-            // As in etcd: without an order, the limit applies before the sorting by any target,
-            // unless there is a filter.
+            // As in etcd: without a sort order or filter, the limit applies before sorting by any
+            // target.
             (SortOrder::None, SortTarget::Key) | (SortOrder::Ascend, SortTarget::Key) => {
                 Plan::Forwards
             }
@@ -159,8 +158,8 @@ fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
     });
 }
 
-/// Removes the value. Also removes the lease, unless the values were needed for sorting. etcd 3.7
-/// does the same, because it answers from its index of keys.
+/// Strips the value, and also the lease unless the values were needed for sorting. etcd 3.7 does
+/// the same, because it serves such requests from its key index.
 fn strip(kv: &mut KeyValue, target: SortTarget) {
     kv.value = Bytes::new();
     if target != SortTarget::Value {

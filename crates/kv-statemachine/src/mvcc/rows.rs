@@ -1,24 +1,23 @@
-//! The rows of the store and their encoding. [`mvcc`](super) has a table of the spaces and their
-//! rows.
+//! The store's rows and their encoding. See [`mvcc`](super) for the layout of the keyspaces.
 
 use bytes::Bytes;
 use raft_storage::{Keyspace, Order, StateView, StorageError};
 
 use crate::types::response::KeyValue;
 
-// The spaces of the store.
+// The store's keyspaces.
 pub(crate) const META: Keyspace = Keyspace(0);
 pub(crate) const LATEST: Keyspace = Keyspace(1);
 pub(crate) const CHANGES: Keyspace = Keyspace(2);
 pub(crate) const ENDED: Keyspace = Keyspace(3);
 pub(crate) const MARKS: Keyspace = Keyspace(4);
 pub(crate) const LEASES: Keyspace = Keyspace(5);
-pub(crate) const SPACE_COUNT: usize = 6;
+pub(crate) const KEYSPACE_COUNT: usize = 6;
 /// The names of the keyspaces, indexed by number.
-pub(crate) const SPACE_NAMES: [&str; SPACE_COUNT] =
+pub(crate) const KEYSPACE_NAMES: [&str; KEYSPACE_COUNT] =
     ["meta", "latest", "changes", "ended", "marks", "leases"];
 
-/// Revision and sub-revision, which identify one change. Sorted in the order of the changes.
+/// Identifies a change by revision and sub-revision. Ordered chronologically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Change {
     /// The revision, at least 2.
@@ -34,15 +33,15 @@ pub(crate) struct Version {
     pub create: i64,
     /// The change that wrote this version.
     pub written: Change,
-    /// How often the key was written since its creation. The creation counts too.
+    /// The number of writes since the key was created, including the first.
     pub version: i64,
-    /// The id of its lease; 0: none.
+    /// The lease id, or 0 for none.
     pub lease: i64,
     pub value: Bytes,
 }
 
-/// What a change did to its key. `previous` is the key's change before this one: it wrote the
-/// version that was now replaced or deleted.
+/// What a change did to its key. `previous` is the key's preceding change, which wrote the version
+/// that is being replaced or deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeKind {
     Created,
@@ -60,13 +59,13 @@ pub(crate) struct ChangeRow {
     pub key: Bytes,
 }
 
-/// A read at an old revision goes to the key's next mark after that revision, and follows the
-/// changes back from there. A change has a mark if the number of the version that it replaces
-/// is a multiple of this. Every deletion has a mark too.
+/// A read at an old revision seeks to the key's next mark after that revision, and follows the
+/// changes back from there. A change is marked if the version number that it replaces is a multiple
+/// of this interval. Every deletion is marked too.
 pub(crate) const MARK_INTERVAL: i64 = 8;
 
 impl ChangeKind {
-    /// What the change adds to the number of keys: 1, 0 or -1.
+    /// The change in the number of keys: 1, 0 or -1.
     pub fn added_keys(self) -> i64 {
         match self {
             ChangeKind::Created => 1,
@@ -89,7 +88,7 @@ impl ChangeKind {
 }
 
 impl Version {
-    /// A key that does not exist compares as this version.
+    /// The version that a missing key compares as.
     pub const MISSING: Version = Version {
         create: 0,
         written: Change { main: 0, sub: 0 },
@@ -98,7 +97,7 @@ impl Version {
         value: Bytes::new(),
     };
 
-    /// The version in a response.
+    /// Converts the version for a response.
     pub fn to_kv(&self, key: &Bytes) -> KeyValue {
         KeyValue {
             key: key.clone(),
@@ -110,7 +109,7 @@ impl Version {
         }
     }
 
-    /// The version as a row of `latest` or `ended`.
+    /// Encodes the version as a row of `latest` or `ended`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(24 + self.value.len());
         put_varint(&mut out, self.create as u64);
@@ -122,7 +121,7 @@ impl Version {
         out.into()
     }
 
-    /// Decodes a row of the space with this name, which an error contains.
+    /// Decodes a row. The keyspace name is used in the error message.
     pub fn decode(space: &str, row: &Bytes) -> Result<Version, StorageError> {
         let read = |rest: &mut &[u8]| {
             let create = take_varint(rest)? as i64;
@@ -137,11 +136,11 @@ impl Version {
     }
 }
 
-/// The kinds of changes, as the first byte of a row of `changes`.
+/// Change kinds, stored in the first byte of a `changes` row.
 const CREATED: u8 = 0;
 const UPDATED: u8 = 1;
 const DELETED: u8 = 2;
-/// Added to the kind if the change has a mark.
+/// Set in the kind byte if the change is marked.
 const MARKED: u8 = 0x10;
 
 impl ChangeRow {
@@ -251,14 +250,14 @@ pub(crate) fn decode_mark_key(row_key: &[u8]) -> Result<(Bytes, Change), Storage
     read().ok_or_else(|| corrupt("marks", row_key))
 }
 
-/// The error for a row that cannot be read.
+/// The error for a row that cannot be decoded.
 pub(crate) fn corrupt(space: &str, row: &[u8]) -> StorageError {
     let start = &row[..row.len().min(64)];
     StorageError::Corrupt {
-        file: format!("the state's space {space}"),
+        file: format!("state keyspace {space}"),
         offset: 0,
         index: None,
-        what: format!("the row {} cannot be read", start.escape_ascii()),
+        what: format!("cannot decode row {}", start.escape_ascii()),
         advice: StorageError::REPLACE_MEMBER,
     }
 }
@@ -320,7 +319,7 @@ pub(crate) fn follow_changes(
     Ok(None)
 }
 
-/// The changes of the revisions from `first` up to and including `last`.
+/// Iterates over the changes from `first` through revision `last`, inclusive.
 pub(crate) fn changes<'a>(
     view: &'a dyn StateView,
     first: Change,
@@ -343,8 +342,8 @@ pub(crate) fn read_latest(
     Ok((key, version))
 }
 
-/// Appends a number as LEB128: seven bits a byte, the lowest first. The top bit is set if more
-/// bytes follow.
+/// Appends a number as LEB128: seven bits per byte, least significant first. The top bit is set if
+/// more bytes follow.
 fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -353,7 +352,7 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Removes a number from the front. `None` if it is incomplete or too large.
+/// Consumes a varint from the front. Returns `None` if it is truncated or overflows.
 pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0u64;
     for (position, byte) in bytes.iter().enumerate().take(10) {
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_rows_are_rejected() {
+    fn corrupt_rows_are_rejected() {
         let error = Version::decode("latest", &Bytes::from_static(&[2, 0x80])).unwrap_err();
         assert!(error.to_string().contains("latest"), "{error}");
         let row = Bytes::from_static(&[9]);
@@ -408,7 +407,7 @@ mod tests {
         assert!(decode_mark_key(b"a\0b\0\x01000000000000").is_err());
     }
 
-    /// Existing disks have these bytes, so they must never change.
+    /// Existing disks contain these bytes, so they must never change.
     #[test]
     fn golden_rows() {
         let version = version();
@@ -422,8 +421,8 @@ mod tests {
         );
     }
 
-    /// Escaped keys sort as the keys do, and all versions of a key are adjacent. This holds for
-    /// keys of any bytes.
+    /// Escaped keys sort like the originals and all versions of a key are adjacent, whatever bytes
+    /// the keys contain.
     #[test]
     fn marks_sort_by_key_then_revision() {
         let mut keys = vec![Vec::new()];

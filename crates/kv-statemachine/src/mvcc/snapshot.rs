@@ -1,4 +1,4 @@
-//! Reads keys and counts at any revision that is not compacted, within a budget if needed.
+//! Reads keys and counts at any uncompacted revision, optionally within a budget.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -11,7 +11,6 @@ use super::rows::{
     Change, LATEST, MARKS, Version, changes, decode_mark_key, ended_version, escape,
     follow_changes, latest, read_latest,
 };
-
 use crate::mvcc::counts::Counts;
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::MAX_SCANS;
@@ -32,7 +31,7 @@ pub(crate) struct Snapshot<'a> {
 pub(crate) type Keys<'a> = Box<dyn Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a>;
 
 impl<'a> Snapshot<'a> {
-    /// The revision of a request, where 0 or less is the latest.
+    /// Resolves a request's revision; 0 or less means the latest.
     pub fn resolve(&self, revision: i64) -> Result<i64, KvError> {
         if revision > self.revision {
             return Err(KvError::FutureRevision);
@@ -103,8 +102,8 @@ impl<'a> Snapshot<'a> {
         Ok(count)
     }
 
-    /// The change of the range's count since a revision. `None` if so many changes happened since
-    /// that reading the keys of that revision costs less.
+    /// Returns how much the range's count has changed since a revision, or `None` if there were so
+    /// many changes that reading the keys at that revision is cheaper.
     fn count_change_since(
         &self,
         range: &KeyRange,
@@ -145,9 +144,9 @@ impl<'a> Snapshot<'a> {
 
 /// The keys of a range as of an older revision, in ascending order.
 ///
-/// Two scans are merged: one over `latest`, and one over the keys with a mark since that revision.
-/// Every deletion, and every eighth change of a key, has a mark. So a key that existed then and has
-/// no mark since still exists, and has only a few newer versions.
+/// Merges a scan over `latest` with a scan over the keys marked since that revision. Every deletion
+/// and every eighth change of a key is marked, so a key that existed then and has no later mark
+/// still exists, and has at most eight newer versions.
 struct KeysAt<'a> {
     view: &'a dyn StateView,
     revision: i64,
@@ -178,7 +177,7 @@ impl<'a> KeysAt<'a> {
                 (_, None) | (Some(Err(_)), _) => Ordering::Less,
                 (None, _) | (_, Some(Err(_))) => Ordering::Greater,
             };
-            // A key with a mark was changed since, so its latest version is too new.
+            // A marked key has changed since, so its latest version is too new.
             let latest = if order.is_le() { self.latest.next() } else { None };
             let marked = if order.is_ge() { self.marked.next() } else { None };
             let (key, change) = match (marked, latest) {
@@ -208,7 +207,7 @@ impl Iterator for KeysAt<'_> {
     }
 }
 
-/// After this many marks that do not count, the iterator seeks instead of reading on.
+/// After skipping this many marks, the iterator seeks instead of stepping.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// The keys of a range that have a mark after a revision, each with the first such mark.
@@ -266,33 +265,33 @@ impl Iterator for MarkedKeys<'_> {
     }
 }
 
-/// How much a request may still read. This must be limited, since it does not follow from the size
-/// of the request.
+/// How much a request may still read. Reads need their own limit, because the size of the request
+/// does not bound them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadBudget {
     pub bytes: u64,
-    /// Scans over the latest versions. Scans over history are not counted: a range at an old
-    /// revision needs one more for each key that was written often since.
+    /// Scans over the latest versions. History scans are not counted, because a range at an old
+    /// revision needs an extra one for each key that has been written often since.
     scans: u64,
 }
 
 impl ReadBudget {
-    /// This many bytes, in at most [`MAX_SCANS`] scans.
+    /// A budget of this many bytes and [`MAX_SCANS`] scans.
     pub fn of(bytes: u64) -> ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS }
     }
 }
 
-/// Runs `read` within the budget, and subtracts what it read. Each row counts `row_bytes` in
-/// addition to its key and value.
+/// Runs `read` within the budget, and deducts what it read. Each row is charged `row_bytes` on top
+/// of its key and value.
 ///
-/// At the latest revision, the rows are the same on all replicas, so either all replicas reach the
-/// limit or none does. At older revisions this may differ, since each replica removes compacted
-/// history at its own speed.
+/// At the latest revision all replicas have the same rows, so either all of them hit the limit or
+/// none does. At older revisions they may differ, because each replica removes compacted history at
+/// its own pace.
 ///
 /// # Errors
 ///
-/// [`KvError::TooLarge`] if it reads more. Also the errors of `read`.
+/// [`KvError::TooLarge`] if the budget is exceeded, and any error from `read`.
 pub(crate) fn read_within<T>(
     snapshot: Snapshot<'_>,
     budget: &mut ReadBudget,
@@ -312,12 +311,12 @@ pub(crate) fn read_within<T>(
     }
 }
 
-/// A view that fails when the budget is exceeded. It counts each row that it returns, so no read is
-/// missed. It also counts scans: a scan that finds nothing may have skipped any number of deleted
-/// keys.
+/// A view that fails once the budget is exceeded. It charges for every row that it returns, so no
+/// read is missed. It also counts scans, because a scan that finds nothing may have skipped any
+/// number of tombstones.
 struct BudgetedView<'a> {
     view: &'a dyn StateView,
-    /// What is left of the budget. Below zero, reads fail.
+    /// The remaining budget. Reads fail once it is negative.
     bytes: AtomicI64,
     scans: AtomicI64,
     row_bytes: u64,

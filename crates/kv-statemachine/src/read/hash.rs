@@ -1,4 +1,4 @@
-//! Hashes of the state, to check whether replicas are equal.
+//! Hashes of the state, for checking that replicas are identical.
 
 use bytes::Bytes;
 use raft_storage::{Order, StorageError};
@@ -11,8 +11,8 @@ use crate::types::error::{KvError, ReadError};
 use crate::types::request::KeyRange;
 use crate::types::response::{HashKv, StateHash};
 
-/// etcd's hash of all versions up to a revision (0: the latest), computed over the bytes that etcd
-/// would have on its disk:
+/// Computes etcd's hash of all versions up to a revision (0 for the latest), over the bytes that
+/// etcd would have on disk:
 ///
 /// ```text
 ///   CRC-32C of "key", then for each change by revision and sub-revision:
@@ -20,12 +20,13 @@ use crate::types::response::{HashKv, StateHash};
 ///     the key-value as a protobuf message, of a deletion the key only
 /// ```
 ///
-/// Of the versions written at or below the last compaction, only those count that are still current
-/// at the requested revision. If no key exists at that revision, neither etcd nor this function
-/// applies the restriction. But here, versions that ended at or before the compaction never count.
+/// A version written at or before the last compaction is included only if it is still current at
+/// the requested revision. If no key exists at that revision, neither etcd nor this function
+/// applies that restriction. Here, however, versions that ended at or before the compaction are
+/// never included.
 ///
-/// Until a restart, etcd remembers the hashes from right before each of its last ten compactions.
-/// This function always computes the hash anew.
+/// etcd caches the hashes from just before its last ten compactions until it restarts. This
+/// function always recomputes the hash.
 pub(crate) fn hash_kv(
     snapshot: Snapshot<'_>,
     revision: i64,
@@ -61,8 +62,8 @@ pub(crate) fn hash_kv(
             newest => {
                 let newest = newest.map(|version| version.written);
                 let ended = ended_version(snapshot.view, &row.key, newest, row.at)?;
-                // As in etcd, a version that is lost is left out. So the hash differs from those of
-                // other members.
+                // As in etcd, a lost version is skipped, so the hash differs from the other
+                // members' hashes.
                 let Some((version, end)) = ended else { continue };
                 (version, Some(end))
             }
@@ -119,7 +120,7 @@ pub(crate) fn state_hash(
     Ok(StateHash(hash.0.finish_128()))
 }
 
-/// Hashes rows, each with its lengths, so that different lists of rows are different bytes.
+/// Hashes length-prefixed rows, so that different lists of rows never have the same input.
 struct RowHasher(XxHash3_128);
 
 impl RowHasher {

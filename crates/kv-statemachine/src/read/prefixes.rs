@@ -1,6 +1,6 @@
-//! Which prefixes of keys take the most space, and which get the most writes.
+//! Finds the key prefixes that use the most space or get the most writes.
 //!
-//! A prefix ends with a separator, `/` or `:`. Every key counts for all its prefixes:
+//! A prefix ends with a separator, `/` or `:`. Every key counts toward all of its prefixes:
 //!
 //! ```text
 //!   keys in order            their prefixes             the list
@@ -11,10 +11,10 @@
 //!   /registry/version        /registry/pods/      2
 //! ```
 //!
-//! Nothing is counted while keys are written. The space is counted by reading all keys, in pieces,
-//! and the writes by reading the newest rows of the space `changes`. A [`PrefixCounter`] gets the
-//! keys in ascending order. So all keys of a prefix follow one another, and only the prefixes of
-//! the last key can still grow.
+//! Nothing is counted on the write path. Space is measured by reading all keys in chunks, and
+//! writes by reading the newest rows of the `changes` keyspace. A [`PrefixCounter`] receives keys
+//! in ascending order, so all keys with a prefix are contiguous, and only the prefixes of the last
+//! key can still grow.
 
 use std::collections::BTreeMap;
 
@@ -25,42 +25,42 @@ use crate::mvcc::rows::{CHANGES, Change, ChangeRow, LATEST};
 use crate::read::view::KvView;
 
 const SEPARATORS: [u8; 2] = *b"/:";
-/// Further separators of a key do not count.
+/// Any further separators in a key are ignored.
 const MAX_LEVELS: usize = 8;
 /// The longest prefix, in bytes.
 const MAX_PREFIX_BYTES: usize = 256;
-/// How many prefixes are kept. With [`MAX_LEVELS`], none is dropped that has more than a thousandth
-/// of everything: half of them have at least as much as any that is dropped, and a key counts for
-/// eight of them at most.
+/// How many prefixes are kept. Given [`MAX_LEVELS`], no prefix with more than 0.1 % of the total is
+/// dropped: half of the kept prefixes are at least as large as any dropped one, and a key counts
+/// toward at most eight of them.
 const MAX_PREFIXES: usize = 20_000;
 
-/// How many bytes of keys and values one piece of [`KvView::count_space`] reads.
-const PIECE_BYTES: usize = 8 << 20;
-/// How many changes [`KvView::recent_writes`] reads at most.
+/// How many bytes of keys and values one call to [`KvView::count_space`] reads.
+const CHUNK_BYTES: usize = 8 << 20;
+/// The maximum number of changes that [`KvView::recent_writes`] reads.
 const MAX_CHANGES: usize = 10_000;
-/// How many bytes of keys it reads at most.
+/// The maximum number of key bytes that [`KvView::recent_writes`] reads.
 const MAX_CHANGED_BYTES: usize = 16 << 20;
 
-/// The keys with one prefix.
+/// The usage of one prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixUsage {
     /// The prefix.
     pub prefix: Bytes,
     /// The number of keys.
     pub keys: u64,
-    /// Their bytes, or the number of their changes.
+    /// Their size in bytes, or their number of changes.
     pub amount: u64,
 }
 
-/// Adds up amounts by prefix. It takes a limited amount of memory, however many keys there are.
+/// Sums amounts by prefix, in bounded memory regardless of the number of keys.
 #[derive(Debug)]
 pub struct PrefixCounter {
-    /// The prefixes of the last key, beginning with the empty one. Their amounts do not include
-    /// those of the longer prefixes yet.
+    /// The prefixes of the last key, starting with the empty prefix. Their amounts do not yet
+    /// include those of the longer prefixes.
     open: Vec<PrefixUsage>,
-    /// The prefixes that no further key has.
+    /// The prefixes that no later key can have.
     closed: Vec<PrefixUsage>,
-    /// Closed prefixes with less are dropped. Their keys still count for the shorter prefixes.
+    /// Smaller closed prefixes are dropped. Their keys still count toward the shorter prefixes.
     least: u64,
 }
 
@@ -71,7 +71,7 @@ impl Default for PrefixCounter {
 }
 
 impl PrefixCounter {
-    /// Adds the amount of a key. The keys must come in ascending order.
+    /// Adds a key's amount. Keys must be added in ascending order.
     pub fn add(&mut self, key: &[u8], amount: u64) {
         while !key.starts_with(&self.last().prefix) {
             self.close();
@@ -88,7 +88,7 @@ impl PrefixCounter {
         last.amount += amount;
     }
 
-    /// Ends the count.
+    /// Finishes counting and returns the summary.
     pub fn finish(mut self) -> PrefixSummary {
         while self.open.len() > 1 {
             self.close();
@@ -125,20 +125,19 @@ impl PrefixCounter {
 /// The result of a [`PrefixCounter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrefixSummary {
-    /// Sorted by prefix, so that each prefix is followed by those that begin with it. The first one
-    /// is empty.
+    /// Sorted by prefix, so each prefix is followed by its descendants. The first prefix is empty.
     prefixes: Vec<PrefixUsage>,
 }
 
 impl PrefixSummary {
-    /// All keys together.
+    /// The usage of all keys.
     pub fn total(&self) -> &PrefixUsage {
         &self.prefixes[0]
     }
 
-    /// The prefixes that say most, the largest first. A prefix with more than half of everything is
-    /// divided into the next ones; then the last one of these is divided `depth` levels further.
-    /// Each key counts once, for the longest prefix in the list.
+    /// Returns the most significant prefixes, largest first. A prefix with more than half of the
+    /// total is split into its children, and the deepest such prefix is split `depth` levels down.
+    /// Each key counts once, toward its longest prefix in the list.
     pub fn list(&self, depth: usize) -> Vec<PrefixUsage> {
         let (mut list, mut start) = (Vec::new(), 0);
         while let Some(largest) = self.largest_child(start) {
@@ -155,7 +154,7 @@ impl PrefixSummary {
         list
     }
 
-    /// Lists a prefix, divided into its children down to a depth. One child is left out.
+    /// Lists a prefix, split into its descendants down to `depth`. Skips the child `without`.
     fn divide(
         &self,
         parent: usize,
@@ -182,7 +181,7 @@ impl PrefixSummary {
         self.children(parent).max_by_key(|child| self.prefixes[*child].amount)
     }
 
-    /// The positions of the prefixes that are one level below another one.
+    /// The positions of a prefix's direct children.
     fn children(&self, parent: usize) -> impl Iterator<Item = usize> {
         let below = |at: usize, parent: usize| {
             let prefix = &self.prefixes[parent].prefix;
@@ -196,20 +195,20 @@ impl PrefixSummary {
     }
 }
 
-/// The newest changes of keys, by prefix.
+/// The most recent changes, by prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecentWrites {
-    /// The number of changes of each prefix.
+    /// The number of changes per prefix.
     pub summary: PrefixSummary,
-    /// The oldest revision among them. It may be that some of its changes are not counted.
+    /// The oldest revision included. Some of its changes may not have been counted.
     pub first_revision: i64,
     /// The latest revision.
     pub last_revision: i64,
 }
 
 impl KvView {
-    /// Adds the size of the keys from `start` on, with their latest values, to a counter. Reads a
-    /// few megabytes, and returns the key to continue with. The next view may be a later one.
+    /// Adds the sizes of the keys from `start` on, with their latest values, to a counter. Reads
+    /// about 8 MiB and returns the key to resume from. The next call may use a later view.
     ///
     /// # Errors
     ///
@@ -222,7 +221,7 @@ impl KvView {
         let mut read = 0;
         for row in self.view.scan(LATEST, start, None, Order::Ascending) {
             let (key, version) = row?;
-            if read >= PIECE_BYTES {
+            if read >= CHUNK_BYTES {
                 return Ok(Some(key));
             }
             let bytes = key.len() + version.len();
@@ -232,8 +231,8 @@ impl KvView {
         Ok(None)
     }
 
-    /// Counts the newest changes by prefix, ten thousand at most. Those before the last compaction
-    /// are left out.
+    /// Counts up to 10,000 of the most recent changes by prefix. Changes before the last compaction
+    /// are excluded.
     ///
     /// # Errors
     ///
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_of_most_keys_is_divided() {
+    fn the_dominant_prefix_is_split() {
         let keys = [
             ("/other/a", 5),
             ("/registry/events/a/1", 24),
@@ -304,14 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn keys_without_a_separator_are_together() {
+    fn keys_without_a_separator_share_the_empty_prefix() {
         assert_eq!(shown(&count([("a", 1), ("b", 2)]).list(1)), [" 2 3"]);
         assert_eq!(shown(&count([]).list(1)), Vec::<String>::new());
         assert_eq!(shown(&count([("user:1", 1), ("user:2", 2)]).list(1)), ["user: 2 3"]);
     }
 
-    /// What a key counts for, by the definition of the list. `base` is the longest prefix with more
-    /// than half of everything.
+    /// The prefix that a key counts toward, by the definition of the list. `base` is the longest
+    /// prefix with more than half of the total.
     fn expected_prefix(key: &[u8], base: &[u8], depth: usize) -> Vec<u8> {
         let is_end = |at: &usize| SEPARATORS.contains(&key[at - 1]);
         let prefixes: Vec<&[u8]> = (1..=key.len()).filter(is_end).map(|end| &key[..end]).collect();
@@ -323,7 +322,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lists_are_as_defined(
+        fn lists_match_their_definition(
             keys in btree_map("[ab/:]{1,7}", 1..50_u64, 0..30),
             depth in 1..4_usize,
         ) {
@@ -355,7 +354,7 @@ mod tests {
         let mut counter = PrefixCounter::default();
         let all = 200_000_u64;
         for number in 0..all {
-            // Each of these has a little more than a thousandth of everything.
+            // Each of these holds slightly more than 0.1 % of the total.
             let amount = if number % 20_000 == 7 { 300 } else { 1 };
             counter.add(format!("/{:03}/{number:06}/key", number / 1000).as_bytes(), amount);
             assert!(counter.closed.len() <= MAX_PREFIXES);

@@ -1,4 +1,4 @@
-//! Reads the store from any thread.
+//! An immutable view of the store, readable from any thread.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
@@ -29,9 +29,8 @@ use crate::types::request::{
 };
 use crate::types::response::{HashKv, Lease, RangeResponse, StateHash, TxnResponse};
 
-/// The store as of one apply, with data, revision and counts that are consistent. It does not
-/// change when more entries are applied. A view that is held for a long time keeps old data on the
-/// disk.
+/// The store as of one commit, with consistent data, revision and counts. It does not change as
+/// more entries are applied. A long-lived view pins old data on disk.
 #[derive(Clone)]
 pub struct KvView {
     pub(crate) view: Arc<dyn StateView>,
@@ -58,7 +57,7 @@ impl KvView {
         self.applied.compact_revision
     }
 
-    /// All changes from this revision on are still there. It is lower than the compact revision
+    /// The first revision from which all changes are still stored. It is below the compact revision
     /// while compacted history is being removed.
     pub(crate) fn first_complete_revision(&self) -> i64 {
         let next = self.applied.progress.next;
@@ -67,12 +66,12 @@ impl KvView {
         first.min(self.applied.compact_revision.max(0))
     }
 
-    /// Whether all history that was compacted is removed.
+    /// Whether all compacted history has been removed.
     pub fn is_compaction_finished(&self) -> bool {
         !self.applied.progress.is_pending(self.applied.compact_revision)
     }
 
-    /// The alarms that are raised. This is cheap.
+    /// The active alarms. This is cheap.
     pub fn alarms(&self) -> &Alarms {
         &self.alarms
     }
@@ -82,8 +81,8 @@ impl KvView {
         &self.auth
     }
 
-    /// Checks that a caller has all that a request needs. The other methods do not check that: a
-    /// read must be checked by this one, on the view that it reads.
+    /// Checks that a caller has the permissions that a request requires. No other method does so:
+    /// authorize each read with this method, on the view that serves the read.
     ///
     /// # Errors
     ///
@@ -97,15 +96,15 @@ impl KvView {
         self.counts.total()
     }
 
-    /// The spaces of the store whose number of rows is known, for
+    /// The keyspaces whose row count is known, for
     /// [`StateStore::bytes_in_use`](raft_storage::StateStore::bytes_in_use). This is cheap.
     pub fn row_counts(&self) -> [(Keyspace, u64); 1] {
         [(LATEST, self.key_count())]
     }
 
-    /// How much the deletions of an operation write, in bytes: each deleted version is written once
-    /// more, as history. For ranges this is a rough, cheap estimate, and 0 if the state is not on a
-    /// disk. For a transaction, the costlier branch counts.
+    /// How many bytes an operation's deletes write, since each deleted version is rewritten as
+    /// history. For ranges this is a rough, cheap estimate, and 0 if the state is not on disk. A
+    /// transaction is charged for its more expensive branch.
     pub fn deletion_bytes(&self, operation: &Operation) -> u64 {
         match operation {
             Operation::DeleteRange(deletion) => self.range_bytes(&deletion.range),
@@ -144,14 +143,14 @@ impl KvView {
     }
 
     fn live_bytes(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
-        // The disk still contains deleted keys for a while.
+        // Deleted keys stay on disk for a while.
         match self.counts.count(self.view.as_ref(), start, end) {
             Ok(0) => 0,
             _ => self.view.disk_bytes(LATEST, start, end),
         }
     }
 
-    /// Answers a range request. The caller must have checked it with
+    /// Serves a range request. The caller must have validated it with
     /// [`check_range`](crate::check_range).
     ///
     /// # Errors
@@ -162,11 +161,11 @@ impl KvView {
         Ok(range(self.snapshot(), request)?)
     }
 
-    /// As [`KvView::range`], if that certainly reads little. Otherwise `None`.
+    /// Like [`KvView::range`], but returns `None` unless the read is known to be small.
     ///
     /// # Errors
     ///
-    /// Those of [`KvView::range`].
+    /// The same as for [`KvView::range`].
     pub fn range_if_small(
         &self,
         request: &RangeRequest,
@@ -186,7 +185,7 @@ impl KvView {
         Ok(measure(self.snapshot(), operation)?)
     }
 
-    /// Whether the keys of a range are certainly few and small, by a cheap estimate.
+    /// Whether a cheap estimate shows that a range has few keys and little data.
     pub(crate) fn is_small_range(&self, range: &KeyRange) -> bool {
         if range.is_single() {
             return true;
@@ -196,21 +195,21 @@ impl KvView {
         keys * CHANGED_ROW_OVERHEAD + bytes <= UNMEASURED_BYTES
     }
 
-    /// Answers a read-only transaction.
+    /// Serves a read-only transaction.
     ///
     /// # Errors
     ///
-    /// [`ReadError::NotReadOnly`], those of [`KvView::range`].
+    /// [`ReadError::NotReadOnly`], and the errors of [`KvView::range`].
     pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ReadError> {
         read_txn(self.snapshot(), request)
     }
 
-    /// etcd's hash of all versions up to a revision (0: the latest). Reads every version once, each
-    /// with its own lookup. `is_cancelled` is called for each version.
+    /// Computes etcd's hash of all versions up to a revision (0 for the latest). Reads every
+    /// version once, with one lookup each. `is_cancelled` is polled for each version.
     ///
     /// # Errors
     ///
-    /// Those of [`KvView::range`], [`ReadError::Cancelled`].
+    /// [`ReadError::Cancelled`], and the errors of [`KvView::range`].
     pub fn hash_kv(
         &self,
         revision: i64,
@@ -219,7 +218,7 @@ impl KvView {
         hash::hash_kv(self.snapshot(), revision, is_cancelled)
     }
 
-    /// A lease, if it exists.
+    /// Looks up a lease.
     ///
     /// # Errors
     ///
@@ -228,7 +227,7 @@ impl KvView {
         leases::find(self.view.as_ref(), id)
     }
 
-    /// The keys of a lease, in order. Empty if it does not exist.
+    /// The keys of a lease, in order. Empty if the lease does not exist.
     ///
     /// # Errors
     ///
@@ -263,7 +262,7 @@ impl KvView {
         hash::state_hash(self.snapshot(), meta::replicated_rows(self.view.as_ref()))
     }
 
-    /// The attributes of the members, by id. Members that have not set any are missing.
+    /// Member attributes, ordered by id. Members that have not set any are omitted.
     ///
     /// # Errors
     ///
@@ -273,7 +272,7 @@ impl KvView {
     }
 
     /// The newest [format version](Operation::format_version) of any applied command. A release
-    /// must know it to use this store.
+    /// must support it to use this store.
     ///
     /// # Errors
     ///

@@ -1,13 +1,13 @@
-//! Alarms: a problem of one member that makes all members reject writes until it is solved.
+//! Alarms: a problem on one member that makes all members reject writes until it is resolved.
 //!
 //! | alarm | rejects |
 //! |---|---|
 //! | `NOSPACE` | puts, transactions that may put, and new leases |
-//! | `CORRUPT` | every write and every compaction, except that leases can be renewed |
+//! | `CORRUPT` | all writes and compactions, except lease renewals |
 //!
-//! Alarms are part of the state. So every replica rejects the same commands, and alarms survive
-//! restarts. A member raises its own alarm when it is short of space, and clears it when there is
-//! enough again. An alarm that an operator has raised is only cleared by an operator.
+//! Alarms are replicated, so every replica rejects the same commands and alarms survive restarts. A
+//! member raises its own alarm when it runs low on space, and clears it once space is available
+//! again. Only an operator can clear an alarm that an operator raised.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,32 +18,32 @@ use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSour
 use crate::types::error::KvError;
 use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp};
 
-/// The overhead of a key beyond its own size and the value's, in bytes.
+/// The per-key overhead on top of the key and value sizes, in bytes.
 const PUT_OVERHEAD: u64 = 256;
 
-/// How much a lease may enlarge the state, in bytes.
+/// The estimated size of a lease in the state, in bytes.
 const LEASE_BYTES: u64 = 64;
 
-/// The raised alarms. Clones share the data.
+/// The active alarms. Clones share the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Alarms {
     raised: Arc<BTreeMap<Alarm, AlarmSource>>,
 }
 
 impl Alarms {
-    /// All raised alarms, with who raised them.
+    /// Iterates over the active alarms and their sources.
     pub fn iter(&self) -> impl Iterator<Item = (Alarm, AlarmSource)> {
         self.raised.iter().map(|(alarm, source)| (*alarm, *source))
     }
 
-    /// Who raised the alarm, or `None` if it is not raised.
+    /// Returns who raised the alarm, or `None` if it is not active.
     pub fn source(&self, alarm: Alarm) -> Option<AlarmSource> {
         self.raised.get(&alarm).copied()
     }
 
-    /// Whether any member has an alarm of a kind.
+    /// Whether any member has an alarm of this kind.
     pub fn is_raised(&self, kind: AlarmKind) -> bool {
-        // This is called for every write. Alarms are ordered by kind first.
+        // Called for every write. Alarms are ordered by kind first.
         let first = Alarm { kind, member: NodeId(0) };
         self.raised.range(first..).next().is_some_and(|(alarm, _)| alarm.kind == kind)
     }
@@ -74,7 +74,7 @@ impl Alarms {
         }
     }
 
-    /// Executes a request. Returns the alarm if it is raised now or was cleared, and whether
+    /// Executes a request. Returns the alarm if it is now active or was just cleared, and whether
     /// anything changed.
     pub(crate) fn change(&mut self, request: AlarmRequest) -> (Option<Alarm>, bool) {
         let AlarmRequest { action, alarm, source } = request;
@@ -103,9 +103,9 @@ impl FromIterator<(Alarm, AlarmSource)> for Alarms {
     }
 }
 
-/// How much an operation may enlarge the state, in bytes, by etcd's estimate. This is 0 for an
-/// operation that adds nothing. For a transaction, the costlier branch counts. Values that are
-/// written again are not included; see [`WriteCost`](crate::WriteCost).
+/// Returns etcd's estimate of how many bytes an operation may add to the state, or 0 if it adds
+/// nothing. A transaction is charged for its more expensive branch. Rewritten values are not
+/// included; see [`WriteCost`](crate::WriteCost).
 pub fn cost_bytes(operation: &Operation) -> u64 {
     match operation {
         Operation::Put(put) => put_cost(put),
@@ -137,7 +137,7 @@ mod tests {
 
     const ALARM: Alarm = Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(7) };
 
-    /// Whether the response has the alarm, and whether anything changed.
+    /// Returns whether the response contains the alarm, and whether anything changed.
     fn change(alarms: &mut Alarms, action: AlarmAction, source: AlarmSource) -> (bool, bool) {
         let (alarm, changed) = alarms.change(AlarmRequest { action, alarm: ALARM, source });
         (alarm.is_some(), changed)
@@ -160,12 +160,16 @@ mod tests {
         assert_eq!(change(&mut alarms, Clear, Member), (false, false), "an operator raised it");
         assert_eq!(change(&mut alarms, Clear, Operator), (true, true));
         assert_eq!(change(&mut alarms, Raise, Member), (true, true));
-        assert_eq!(change(&mut alarms, Clear, Operator), (true, true), "an operator may");
+        assert_eq!(
+            change(&mut alarms, Clear, Operator),
+            (true, true),
+            "an operator clears any alarm"
+        );
         assert_eq!(change(&mut alarms, Clear, Operator), (false, false));
     }
 
     #[test]
-    fn the_costlier_branch_counts() {
+    fn a_transaction_costs_its_more_expensive_branch() {
         let put = |value| RequestOp::Put(PutRequest::of("key", value));
         let inner = TxnRequest { success: vec![put("1")], ..TxnRequest::default() };
         let steps = vec![put("four"), RequestOp::Txn(inner)];
@@ -176,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_have_the_names_of_etcd() {
+    fn alarm_names_match_etcd() {
         assert_eq!(AlarmKind::NO_SPACE.to_string(), "NOSPACE");
         assert_eq!(AlarmKind::CORRUPT.to_string(), "CORRUPT");
         assert_eq!(AlarmKind(9).to_string(), "9");

@@ -41,7 +41,7 @@ pub struct AuthState {
 }
 
 impl AuthState {
-    /// The status. It differs after each change.
+    /// Returns the status, which changes with every auth change.
     pub fn status(&self) -> AuthStatus {
         self.status
     }
@@ -74,7 +74,7 @@ impl AuthState {
         self.roles.get(name).ok_or(AuthError::RoleNotFound)
     }
 
-    /// Reads the state from its rows.
+    /// Loads the state from its rows.
     pub(crate) fn load(view: &dyn StateView) -> Result<AuthState, StorageError> {
         let mut state = AuthState::default();
         for row in rows(view) {
@@ -97,7 +97,7 @@ impl AuthState {
         Some(())
     }
 
-    /// Makes a change, and writes its rows. After an error nothing has changed.
+    /// Applies a change and writes its rows. On error, nothing has changed.
     pub(crate) fn change(
         &mut self,
         overlay: &mut Overlay,
@@ -209,27 +209,27 @@ impl AuthState {
 }
 
 impl AuthState {
-    /// Whether the requests of this caller have to be checked.
+    /// Whether this caller's requests must be authorized.
     pub fn restricts(&self, caller: &Caller) -> bool {
         self.status.is_enabled && *caller != Caller::Node
     }
 
-    /// The user that a caller is. `None` if there is none with that name.
+    /// Looks up the caller's user. Returns `None` if no user has that name.
     ///
     /// # Errors
     ///
-    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login has ended.
+    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login is stale.
     pub fn user_of(&self, caller: &Caller) -> Result<Option<&User>, AuthError> {
         let Caller::User { name, auth_revision } = caller else { return Err(AuthError::EmptyUser) };
         let user = self.users.get(name);
-        // Any change may have been the deletion of a user who does not exist now.
+        // If the user does not exist, the latest change may have been its deletion.
         let valid_from = user.map_or(self.status.revision, |user| user.password_set_at);
         let valid_from = valid_from.max(self.status.disabled_at);
         reject_if(auth_revision.is_some_and(|login| login < valid_from), AuthError::OldRevision)?;
         Ok(user)
     }
 
-    /// Checks that a caller has all that a request needs. The view has the keys of leases.
+    /// Checks that a caller has all required permissions. Lease keys are read from `view`.
     pub(crate) fn authorize(
         &self,
         view: &dyn StateView,
@@ -264,12 +264,12 @@ impl AuthState {
     }
 }
 
-/// The keys to which a user has access.
+/// The keys that a user can access.
 struct UserKeys<'a> {
     roles: Vec<&'a Role>,
-    /// As [`Role::keys`], for all roles together. Computed only if no single role is enough.
+    /// The union of [`Role::keys`] over all roles. Computed only if no single role suffices.
     of_all_roles: [Option<KeySet>; 2],
-    /// How many lookups the leases of this request have needed so far.
+    /// The number of lookups spent on this request's leases so far.
     lease_lookups: usize,
 }
 
@@ -286,8 +286,8 @@ impl UserKeys<'_> {
         })
     }
 
-    /// This looks for keys of the lease between the permissions. So its cost depends on the number
-    /// of permissions, and not on that of the keys, of which a lease may have a million.
+    /// Looks for lease keys in the gaps between the permissions. The cost therefore depends on the
+    /// number of permissions, not on the number of keys, which may be a million per lease.
     fn include_lease(
         &mut self,
         view: &dyn StateView,

@@ -1,23 +1,22 @@
-//! Leases: keys that are deleted together unless a client renews their lease.
+//! Leases: groups of keys that are deleted together unless a client renews the lease.
 //!
-//! The state has the TTL and the keys of each lease, but no deadline. Only the leader measures the
-//! time. When a lease has expired, the leader proposes its deletion as a command; see
-//! [`background::leases`](crate::background::leases). So all replicas delete the same keys in the
-//! same revision.
+//! The state holds each lease's TTL and keys, but no deadline. Only the leader tracks time. When a
+//! lease expires, the leader proposes its deletion as a command, so all replicas delete the same
+//! keys in the same revision; see [`background::leases`](crate::background::leases).
 //!
-//! A client may use the id of a deleted lease again. So a command about an existing lease also has
-//! the index of the entry that granted or renewed it, and does nothing if that has changed.
+//! Clients may reuse the id of a deleted lease. A command about an existing lease therefore carries
+//! the index of the entry that granted or renewed it, and is a no-op if that index has changed.
 //!
 //! # Long leases
 //!
-//! A new leader does not know when a lease was renewed, and begins its whole TTL again. For a lease
-//! with a long TTL that would be too much, since many changes of the leader could keep it for ever.
-//! Such a lease is renewed by a command, and the state has a clock for it: the leader adds a tick
-//! every ten seconds. A new leader compares the clock with the tick at the last renewal.
+//! A new leader does not know when a lease was last renewed, and restarts its full TTL. With a long
+//! TTL, repeated leader changes could keep the lease alive forever. Such a lease is therefore
+//! renewed through the log, and measured by a replicated clock that the leader ticks every ten
+//! seconds. A new leader compares the clock with the tick of the last renewal.
 //!
 //! # Layout
 //!
-//! The space `leases` has these rows:
+//! The `leases` keyspace has these rows:
 //!
 //! | key | value |
 //! |---|---|
@@ -25,9 +24,9 @@
 //! | `r`, `renewed_at` u64 | id u64 |
 //! | `k`, id u64, key | nothing |
 //!
-//! All numbers are big-endian. The rows `r` let the leader find the leases that were granted or
-//! renewed since it last looked. The rows `k` are the keys of the lease. None of these rows is kept
-//! in memory. The space `meta` has the [`LeaseTotals`].
+//! All numbers are big-endian. The `r` rows let the leader find the leases granted or renewed since
+//! it last checked. The `k` rows list a lease's keys. None of these rows is kept in memory. The
+//! [`LeaseTotals`] are in the `meta` keyspace.
 
 use std::collections::BTreeMap;
 
@@ -42,14 +41,14 @@ use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_LEASE_BYTES};
 use crate::types::request::PutRequest;
 use crate::types::response::Lease;
 
-/// Totals of all leases. They are also kept in memory.
+/// Totals across all leases. These are also kept in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseTotals {
-    /// How many leases exist.
+    /// The number of live leases.
     pub count: u64,
-    /// How many were ever granted.
+    /// The number of leases ever granted.
     pub granted: u64,
-    /// The replicated clock for long leases: the number of its ticks.
+    /// The tick count of the replicated clock for long leases.
     pub ticks: u64,
     /// The last entry that granted or renewed a lease.
     pub newest: Index,
@@ -103,7 +102,7 @@ impl LeaseTotals {
             ticks: row.try_get_u64().ok()?,
             newest: Index(row.try_get_u64().ok()?),
         };
-        // No store reaches such numbers. Further counting would overflow.
+        // No real store reaches these numbers. The limit keeps later increments from overflowing.
         let is_possible = totals.count <= totals.granted
             && totals.granted.max(totals.ticks) < 1 << 62
             && totals.newest <= Index::LAST;
@@ -111,8 +110,8 @@ impl LeaseTotals {
     }
 }
 
-/// The kinds of rows, which are the first byte of the keys; see the layout above. A scan of all
-/// rows of one kind ends at the next letter.
+/// Row kinds, stored as the first byte of the key; see the layout above. A scan over one kind ends
+/// at the next letter.
 const LEASE: &[u8] = b"l";
 const RENEWED: &[u8] = b"r";
 const KEY: &[u8] = b"k";
@@ -129,7 +128,7 @@ pub(crate) fn renewed_row(renewed_at: Index) -> Bytes {
     row_key(RENEWED, renewed_at.0, &[])
 }
 
-/// A lease, if it exists.
+/// Looks up a lease.
 pub(crate) fn find(view: &dyn StateView, id: i64) -> Result<Option<Lease>, StorageError> {
     let key = lease_row(id);
     view.get(LEASES, &key)?.map(|row| Lease::decode(&key, &row)).transpose()
@@ -145,7 +144,7 @@ pub(crate) fn leases(
     })
 }
 
-/// The leases that were granted or renewed by entries after this one, in the order of the entries.
+/// Iterates over the leases granted or renewed after `index`, in log order.
 pub(crate) fn renewed_after(
     view: &dyn StateView,
     index: Index,
@@ -165,7 +164,7 @@ pub(crate) fn keys(
     keys_between(view, id, &[], None)
 }
 
-/// The keys of a lease from `start` up to, not including, `end`.
+/// The keys of a lease in `[start, end)`.
 pub(crate) fn keys_between<'a>(
     view: &'a dyn StateView,
     id: i64,
@@ -194,7 +193,7 @@ fn key_in_row(row: Result<(Bytes, Bytes), StorageError>) -> Result<Bytes, Storag
     Ok(row.slice_ref(key))
 }
 
-/// Updates the rows of the leases that a key had before a change and has after it.
+/// Updates the rows of the leases that a key is attached to before and after a change.
 pub(crate) fn move_key(
     overlay: &mut Overlay,
     key: &Bytes,
@@ -213,21 +212,21 @@ pub(crate) fn move_key(
     }
     for (version, sign) in [(before, -1), (after, 1)] {
         let Some(version) = version.filter(|version| version.lease != 0) else { continue };
-        let damaged = || corrupt("leases", &lease_row(version.lease));
-        let mut lease = find(overlay, version.lease)?.ok_or_else(damaged)?;
+        let corrupted = || corrupt("leases", &lease_row(version.lease));
+        let mut lease = find(overlay, version.lease)?.ok_or_else(corrupted)?;
         let change = sign * key_bytes(key, version.value.len());
-        lease.bytes = lease.bytes.checked_add_signed(change).ok_or_else(damaged)?;
+        lease.bytes = lease.bytes.checked_add_signed(change).ok_or_else(corrupted)?;
         lease.write(overlay);
     }
     Ok(())
 }
 
-/// How much a key with a value of this size counts.
+/// The size that a key with a value of this length is charged to its lease.
 fn key_bytes(key: &Bytes, value_bytes: usize) -> i64 {
     (CHANGED_ROW_OVERHEAD as usize + key.len() + value_bytes) as i64
 }
 
-/// By how many bytes the puts of one command enlarge each lease.
+/// How many bytes the puts of one command add to each lease.
 #[derive(Default)]
 pub(crate) struct LeaseGrowth(BTreeMap<i64, i64>);
 

@@ -1,4 +1,4 @@
-//! The space `meta`: applied position, membership, member attributes, alarms and totals of leases.
+//! The `meta` keyspace: applied position, membership, member attributes, alarms and lease totals.
 //!
 //! | key | value |
 //! |---|---|
@@ -40,7 +40,7 @@ const ALARM_PREFIX: &[u8] = b"alarm/";
 /// The first key after all keys with the prefix [`ALARM_PREFIX`].
 const ALARM_END: &[u8] = b"alarm0";
 
-/// The row `applied`.
+/// The `applied` row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub position: Position,
@@ -58,12 +58,12 @@ impl Applied {
         Applied { position, revision: 1, compact_revision: -1, progress }
     }
 
-    /// Reads the row. `None` in a new store.
+    /// Reads the row. Returns `None` for a new store.
     pub fn read(view: &dyn StateView) -> Result<Option<Applied>, StorageError> {
         view.get(META, APPLIED_KEY)?.map(|row| Applied::decode(&row)).transpose()
     }
 
-    /// Reads the row as it would be found after a crash.
+    /// Reads the row as it would be after a crash.
     pub fn read_durable(store: &dyn StateStore) -> Result<Option<Applied>, StorageError> {
         store.durable_get(META, APPLIED_KEY)?.map(|row| Applied::decode(&row)).transpose()
     }
@@ -85,7 +85,7 @@ impl Applied {
             let revision = row.try_get_i64().ok()?;
             let compact_revision = row.try_get_i64().ok()?;
             let progress = RemovalProgress::decode(row.try_get_i64().ok()?, row)?;
-            // No store reaches such numbers, so they are damage. Further counting would overflow.
+            // No real store reaches these limits, so the row is corrupt. Increments could overflow.
             let is_possible = position.term <= Term::LAST
                 && position.index <= Index::LAST
                 && (1..i64::MAX / 2).contains(&revision)
@@ -97,12 +97,12 @@ impl Applied {
     }
 }
 
-/// The progress of the removal of compacted rows.
+/// How far the removal of compacted rows has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovalProgress {
-    /// The removal for a compaction to this revision is complete; -1 before the first one.
+    /// Removal is complete up to this compact revision; -1 before the first compaction.
     pub through: i64,
-    /// The first change that is not examined yet.
+    /// The next change to examine.
     pub next: Change,
 }
 
@@ -138,8 +138,8 @@ pub(crate) fn format(view: &dyn StateView) -> Result<u32, StorageError> {
     row.as_ref().try_get_u32().map_err(|_| corrupt("meta", FORMAT_KEY))
 }
 
-/// Raises the format version of the store, unless it is this one or newer. Older releases reject
-/// the store from then on.
+/// Raises the store's format version to at least `version`. Older releases reject the store from
+/// then on.
 pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), StorageError> {
     if version > FIRST_FORMAT && version > format(overlay)? {
         assert!(version <= LAST_FORMAT, "a release reads each format that it writes");
@@ -175,7 +175,7 @@ pub(crate) fn read_applied(view: &dyn StateView) -> Result<(SnapshotMeta, Applie
     Ok((SnapshotMeta { position: applied.position, membership }, applied))
 }
 
-/// The rows that only commands write: alarms, users, roles, members' attributes and totals of leases.
+/// The rows that only commands write: alarms, users, roles, member attributes and lease totals.
 pub(crate) fn replicated_rows(
     view: &dyn StateView,
 ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> {
@@ -185,13 +185,13 @@ pub(crate) fn replicated_rows(
     alarms.chain(auth::rows(view)).chain(leases).chain(member_rows(view))
 }
 
-/// The totals of leases.
+/// Reads the lease totals.
 pub(crate) fn leases(view: &dyn StateView) -> Result<LeaseTotals, StorageError> {
     let Some(row) = view.get(META, LEASES_KEY)? else { return Ok(LeaseTotals::default()) };
     LeaseTotals::decode(&row).ok_or_else(|| corrupt("meta", LEASES_KEY))
 }
 
-/// Writes the totals of leases.
+/// Writes the lease totals.
 pub(crate) fn write_leases(overlay: &mut Overlay, totals: &LeaseTotals) {
     overlay.put(META, Bytes::from_static(LEASES_KEY), totals.encode());
 }
@@ -209,7 +209,7 @@ pub(crate) fn write_alarm(overlay: &mut Overlay, alarm: Alarm, source: Option<Al
     overlay.put(META, key.freeze(), Bytes::from_static(row));
 }
 
-/// All alarms.
+/// Reads all alarms.
 pub(crate) fn alarms(view: &dyn StateView) -> Result<Alarms, StorageError> {
     let read_row = |row: Result<(Bytes, Bytes), StorageError>| {
         let (key, row) = row?;
@@ -251,13 +251,13 @@ pub(crate) fn change_membership(
 /// Writes a member's attributes.
 pub(crate) fn write_member(overlay: &mut Overlay, member: NodeId, attributes: &MemberAttributes) {
     let mut row = BytesMut::new();
-    put_text(&mut row, &attributes.name);
+    put_string(&mut row, &attributes.name);
     row.put_u32(attributes.client_urls.len() as u32);
-    attributes.client_urls.iter().for_each(|url| put_text(&mut row, url));
+    attributes.client_urls.iter().for_each(|url| put_string(&mut row, url));
     overlay.put(META, member_key(member), row.freeze());
 }
 
-/// The attributes of all members that have attributes, by id.
+/// Reads the attributes of all members that have any, ordered by id.
 pub(crate) fn members(
     view: &dyn StateView,
 ) -> Result<Vec<(NodeId, MemberAttributes)>, StorageError> {
@@ -285,18 +285,18 @@ fn member_key(member: NodeId) -> Bytes {
 }
 
 fn decode_member(mut row: &[u8]) -> Option<MemberAttributes> {
-    let name = take_text(&mut row)?;
+    let name = take_string(&mut row)?;
     let count = row.try_get_u32().ok()?;
-    let client_urls = (0..count).map(|_| take_text(&mut row)).collect::<Option<_>>()?;
+    let client_urls = (0..count).map(|_| take_string(&mut row)).collect::<Option<_>>()?;
     row.is_empty().then_some(MemberAttributes { name, client_urls })
 }
 
-fn put_text(row: &mut BytesMut, text: &str) {
+fn put_string(row: &mut BytesMut, text: &str) {
     row.put_u32(text.len() as u32);
     row.put_slice(text.as_bytes());
 }
 
-fn take_text(row: &mut &[u8]) -> Option<String> {
+fn take_string(row: &mut &[u8]) -> Option<String> {
     let length = row.try_get_u32().ok()?;
     let (text, rest) = row.split_at_checked(length as usize)?;
     *row = rest;
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_numbers_are_damage() {
+    fn impossible_numbers_are_corruption() {
         let valid = decoded(7, 5, 5).expect("the row is valid");
         assert_eq!((valid.position.index, valid.revision), (Index(7), 5));
         assert!(decoded(7, 5, -1).is_some());
@@ -331,7 +331,7 @@ mod tests {
     /// The progress is -1 before the first removal. With a lower value, the removal would read
     /// changes of negative revisions, and debug assertions would fail.
     #[test]
-    fn a_removal_progress_below_its_minimum_is_damage() {
+    fn a_removal_progress_below_its_minimum_is_corruption() {
         let removed_through = |through: i64| {
             let mut row = BytesMut::new();
             row.put_u64(1);

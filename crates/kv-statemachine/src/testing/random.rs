@@ -1,4 +1,4 @@
-//! Random requests for few keys, so that they affect each other.
+//! Random requests over a small set of keys, so that they interact.
 
 use bytes::Bytes;
 use raft_core::{Index, NodeId, Term};
@@ -29,18 +29,18 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// A number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
 
-    /// True in one of `n` cases.
+    /// Returns true with probability `1 / n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 }
 
-/// A random write. `revision` is approximately the latest one.
+/// A random write. `revision` is roughly the latest revision.
 pub fn operation(rng: &mut Rng, revision: i64) -> Operation {
     match rng.below(24) {
         20.. => lease_operation(rng),
@@ -73,7 +73,7 @@ fn name(rng: &mut Rng) -> String {
     .to_owned()
 }
 
-/// More is granted than revoked, so that many requests are permitted.
+/// A random auth change. Grants outnumber revocations, so that many requests are permitted.
 pub fn auth_change(rng: &mut Rng) -> AuthChange {
     let (user, role, range) = (name(rng), name(rng), key_range(rng));
     match rng.below(40) {
@@ -103,8 +103,8 @@ fn alarm(rng: &mut Rng) -> AlarmRequest {
     }
 }
 
-/// Renewals and expiries contain the log index at which the lease was granted or renewed. Here it
-/// is random, so usually wrong. A caller that knows the leases can put in the right one.
+/// Renewals and expiries carry the log index at which the lease was granted or renewed. Here it is
+/// random and therefore usually wrong; a caller that knows the leases can fix it up.
 fn lease_operation(rng: &mut Rng) -> Operation {
     let lease = lease(rng);
     match rng.below(8) {

@@ -4,14 +4,14 @@ use std::fmt;
 
 use raft_core::NodeId;
 
-/// The problem. The numbers are etcd's. Unknown numbers are stored, but have no effect.
+/// The type of an alarm, numbered as in etcd. Unknown numbers are stored but have no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AlarmKind(pub u32);
 
 impl AlarmKind {
     /// A member has no space left for more data.
     pub const NO_SPACE: AlarmKind = AlarmKind(1);
-    /// A member's data are damaged.
+    /// A member's data is corrupt.
     pub const CORRUPT: AlarmKind = AlarmKind(2);
 }
 
@@ -25,19 +25,19 @@ impl fmt::Display for AlarmKind {
     }
 }
 
-/// One alarm. Each member has at most one of each kind.
+/// An alarm. Each member has at most one of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     /// The problem.
     pub kind: AlarmKind,
-    /// The member that has the problem. etcd's clients may name any number.
+    /// The affected member. etcd clients may pass any number.
     pub member: NodeId,
 }
 
 /// Who raises or clears an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmSource {
-    /// The member itself, which checks its disk.
+    /// The member itself, which monitors its disk.
     Member,
     /// An administrator, through the API.
     Operator,
@@ -46,20 +46,20 @@ pub enum AlarmSource {
 /// Whether to raise or to clear an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmAction {
-    /// Raise it. If a member raised it and then an operator raises it too, only an operator can
+    /// Raise the alarm. Once an operator has also raised a member's alarm, only an operator can
     /// clear it.
     Raise,
-    /// Clear it. A member cannot clear what an operator has raised.
+    /// Clear the alarm. A member cannot clear an alarm that an operator raised.
     Clear,
 }
 
-/// Raises or clears an alarm. Does not raise the revision.
+/// Raises or clears an alarm. Does not increment the revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AlarmRequest {
     /// The action.
     pub action: AlarmAction,
     /// The alarm.
     pub alarm: Alarm,
-    /// Who requests it.
+    /// The requester.
     pub source: AlarmSource,
 }

@@ -9,23 +9,23 @@ use raft_core::Index;
 use crate::types::permissions::Permission;
 use crate::types::request::KeyRange;
 
-/// The name of the role that may do everything, and of a user who must have it.
+/// The name of the superuser role, and of the user who must hold it.
 pub const ROOT: &str = "root";
 
-/// Who makes a request.
+/// The identity behind a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Caller {
-    /// A client that has not said who it is. It may do nothing while authentication is enabled.
+    /// An unauthenticated client. All its requests are rejected while authentication is enabled.
     #[default]
     Anonymous,
-    /// A node itself, or the program that embeds it. It may do everything.
+    /// A node itself, or the application that embeds it. Never restricted.
     Node,
-    /// A client that has proved its name.
+    /// An authenticated client.
     User {
-        /// The name. There need not be such a user.
+        /// The user name. The user does not have to exist.
         name: String,
-        /// The auth revision at which the password was checked. `None` for a client certificate,
-        /// which is valid for whoever has the name.
+        /// The auth revision at which the password was verified. `None` for a client certificate,
+        /// which is valid for any user with this name.
         auth_revision: Option<u64>,
     },
 }
@@ -40,33 +40,33 @@ impl Caller {
     }
 }
 
-/// A change of users, roles or permissions. It needs the role [`ROOT`].
+/// A change to users, roles or permissions. Requires the [`ROOT`] role.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "`user` and `role` are names; the variants describe the rest")]
 pub enum AuthChange {
-    /// Enable or disable authentication. To enable it, the user `root` must have the role `root`.
+    /// Enable or disable authentication. Enabling requires a `root` user with the `root` role.
     SetEnabled(bool),
     /// Add a user with the bcrypt hash of a password, or without a password.
     AddUser { user: String, password_hash: Option<Bytes> },
     /// Delete a user.
     DeleteUser { user: String },
-    /// Replace the hash of the password. A user without a password stays without one.
+    /// Replace the password hash. A passwordless user stays passwordless.
     ChangePassword { user: String, password_hash: Bytes },
-    /// Give a role to a user. The role `root` need not be added before.
+    /// Grant a role to a user. The `root` role does not have to be added first.
     GrantRole { user: String, role: String },
-    /// Take a role from a user.
+    /// Revoke a role from a user.
     RevokeRole { user: String, role: String },
     /// Add a role without permissions.
     AddRole { role: String },
-    /// Delete a role, and take it from its users.
+    /// Delete a role and revoke it from its users.
     DeleteRole { role: String },
-    /// Give a permission to a role. It replaces one for the same range.
+    /// Grant a permission to a role, replacing any permission for the same range.
     GrantPermission { role: String, permission: Permission },
-    /// Take the permission for exactly this range from a role.
+    /// Revoke the permission for exactly this range from a role.
     RevokePermission { role: String, range: KeyRange },
 }
 
-/// Describes the change, without the hash of a password.
+/// Describes the change, omitting password hashes.
 impl fmt::Display for AuthChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -101,19 +101,19 @@ pub enum AuthError {
     /// The login is outdated. The client must log in again.
     #[error("etcdserver: revision of auth store is old")]
     OldRevision,
-    /// The token is wrong or has ended. The client must log in again.
+    /// The token is invalid or has expired. The client must log in again.
     #[error("etcdserver: invalid auth token")]
     InvalidToken,
     /// A login with an unknown name or a wrong password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     LoginFailed,
-    /// A login of a user without a password.
+    /// A login by a passwordless user.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPassword,
     /// A login while authentication is disabled. Clients continue without a token.
     #[error("etcdserver: authentication is not enabled")]
     NotEnabled,
-    /// bcrypt would ignore the end of this new password.
+    /// The new password is so long that bcrypt would truncate it.
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
     /// Authentication cannot be enabled without the user `root`.
@@ -151,17 +151,17 @@ pub enum AuthError {
     PermissionNotGranted,
 }
 
-/// What the state machine tells its node; see
+/// An event that the state machine reports to its node; see
 /// [`KvReader::observe_auth`](crate::KvReader::observe_auth).
 #[derive(Clone, Copy, Debug)]
 pub enum AuthEvent<'a> {
-    /// Readers see another [`AuthState`](crate::auth::AuthState) now.
+    /// A new [`AuthState`](crate::auth::AuthState) is visible to readers.
     Changed,
     /// An [`Operation::Login`](crate::Operation::Login) is being applied.
     Login {
-        /// The index of its entry.
+        /// The index of the login's log entry.
         index: Index,
-        /// Who has logged in.
+        /// The user who logged in.
         caller: &'a Caller,
         /// The hash of the new token.
         token_hash: &'a [u8],
@@ -173,9 +173,9 @@ pub enum AuthEvent<'a> {
 pub struct AuthStatus {
     /// Whether permissions are checked.
     pub is_enabled: bool,
-    /// The auth revision; 1 in a new store. As in etcd, enabling authentication does not raise it.
+    /// The auth revision; 1 in a new store. As in etcd, enabling authentication leaves it as is.
     pub revision: u64,
-    /// The auth revision at which authentication was last disabled. That has ended all logins.
+    /// The auth revision at which authentication was last disabled, which invalidated all logins.
     pub(crate) disabled_at: u64,
 }
 
@@ -188,9 +188,9 @@ impl Default for AuthStatus {
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// The bcrypt hash of the password. `None`: the user cannot log in, and needs a certificate.
+    /// The bcrypt hash of the password. With `None`, the user needs a certificate instead.
     pub password_hash: Option<Bytes>,
-    /// The auth revision at which the user was added or got a new password.
+    /// The auth revision at which the user was added or last changed password.
     pub password_set_at: u64,
     /// The names of the roles.
     pub roles: BTreeSet<String>,

@@ -1,6 +1,5 @@
-//! Checks requests before they are proposed or served. These checks do not need the state. They
-//! reject the same requests as etcd. If a request has several errors, they return the same one as
-//! etcd.
+//! Stateless validation of requests, before they are proposed or served. It rejects the same
+//! requests as etcd, and returns the same error as etcd if a request has several problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +11,11 @@ use crate::types::request::{
     DeleteRangeRequest, GrantLeaseRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// The maximum depth of nested transactions. Deeper ones are rejected as having too many operations,
-/// since they could not be decoded from the log.
+/// The maximum nesting depth of transactions. Deeper ones could not be decoded from the log, and
+/// are rejected as having too many operations.
 pub const MAX_TXN_DEPTH: u32 = 32;
 
-/// Checks a range.
+/// Validates a range request.
 ///
 /// # Errors
 ///
@@ -25,7 +24,7 @@ pub fn check_range(request: &RangeRequest) -> Result<(), KvError> {
     check_key(&request.range.key)
 }
 
-/// Checks a put.
+/// Validates a put.
 ///
 /// # Errors
 ///
@@ -41,12 +40,12 @@ pub fn check_put(request: &PutRequest) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Checks the grant of a lease.
+/// Validates a lease grant.
 ///
 /// # Errors
 ///
-/// [`KvError::LeaseNotFound`] if the id is still 0, as in etcd's lessor. For a client that sends 0,
-/// the node has chosen an id before. [`KvError::LeaseTtlTooLarge`].
+/// [`KvError::LeaseNotFound`] if the id is still 0, as in etcd's lessor (when a client sends 0, the
+/// node picks an id first). [`KvError::LeaseTtlTooLarge`].
 pub fn check_grant(request: &GrantLeaseRequest) -> Result<(), KvError> {
     match request {
         GrantLeaseRequest { lease: 0, .. } => Err(KvError::LeaseNotFound),
@@ -55,7 +54,7 @@ pub fn check_grant(request: &GrantLeaseRequest) -> Result<(), KvError> {
     }
 }
 
-/// Checks a deletion.
+/// Validates a delete.
 ///
 /// # Errors
 ///
@@ -64,22 +63,22 @@ pub fn check_delete_range(request: &DeleteRangeRequest) -> Result<(), KvError> {
     check_key(&request.range.key)
 }
 
-/// Checks a transaction with all its steps. The longest of its three lists (comparisons, success
-/// and failure steps) may have `max_ops` elements. For a nested transaction, the length of its
-/// parent's longest list is subtracted from this.
+/// Validates a transaction and all its steps. The longest of its three lists (comparisons, success
+/// steps and failure steps) may have up to `max_ops` elements. For a nested transaction, the limit
+/// is reduced by the length of its parent's longest list.
 ///
 /// # Errors
 ///
 /// [`KvError::TooManyOps`], the errors of its steps, [`KvError::DuplicateKey`].
 pub fn check_txn(request: &TxnRequest, max_ops: u64) -> Result<(), KvError> {
     check_steps(request, max_ops, 1)?;
-    // This check is expensive, so the number of steps is checked before.
+    // The overlap check is expensive, so the number of steps is checked first.
     check_overlaps(&request.success)?;
     check_overlaps(&request.failure)?;
     Ok(())
 }
 
-/// Checks one step of a transaction, but not the steps of a nested transaction.
+/// Validates one step of a transaction, without descending into nested transactions.
 pub(crate) fn check_step(step: &RequestOp) -> Result<(), KvError> {
     match step {
         RequestOp::Range(range) => check_range(range),
@@ -167,15 +166,14 @@ impl WrittenKeys {
     }
 }
 
-/// The smallest key that is greater than this one.
+/// Returns the key's immediate successor.
 fn next_key(key: &[u8]) -> Bytes {
     let mut end = key.to_vec();
     end.push(0);
     Bytes::from(end)
 }
 
-/// A set of keys, stored as disjoint half-open intervals. To find out whether it contains a key
-/// takes one lookup.
+/// A set of keys, stored as disjoint half-open intervals. A membership test takes one lookup.
 #[derive(Debug, Default)]
 struct Intervals {
     /// The end of each interval, by its start.
@@ -183,8 +181,7 @@ struct Intervals {
 }
 
 impl Intervals {
-    /// Adds the keys from `start` up to, not including, `end`. Adds none if `end` is not above
-    /// `start`.
+    /// Adds the interval `[start, end)`. Does nothing if it is empty.
     fn insert(&mut self, start: Bytes, end: Bytes) {
         if end <= start {
             return;

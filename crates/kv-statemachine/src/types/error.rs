@@ -1,18 +1,18 @@
-//! Errors of requests and reads.
+//! Request and read errors.
 
 use raft_storage::StorageError;
 
 use crate::types::auth::AuthError;
 
-/// Why a request is rejected. Every node rejects it in the same way. The messages are exactly
-/// etcd's, because clients compare them. Each description ends with the gRPC status of the error.
+/// Why a request was rejected. Every node rejects it the same way. The messages match etcd's
+/// exactly, because clients compare them. Each variant's description ends with its gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum KvError {
     /// A key is empty. Invalid argument.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// `ignore_value` or `ignore_lease` for a key that does not exist, or an empty step of a
-    /// transaction. Invalid argument.
+    /// `ignore_value` or `ignore_lease` on a missing key, or an empty transaction step. Invalid
+    /// argument.
     #[error("etcdserver: key not found")]
     KeyNotFound,
     /// A value together with `ignore_value`. Invalid argument.
@@ -34,7 +34,7 @@ pub enum KvError {
     /// A transaction that writes a key twice. Invalid argument.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// An unknown order or target of a sort. Invalid argument.
+    /// An unknown sort order or target. Invalid argument.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
     /// A revision below the last compaction. Out of range.
@@ -43,13 +43,13 @@ pub enum KvError {
     /// A revision that does not exist yet. Out of range.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// A watch of a range without keys. Invalid argument.
+    /// A watch on an empty range. Invalid argument.
     #[error("mvcc: watcher range is empty")]
     EmptyWatchRange,
-    /// Another watch of the stream has the requested id. Invalid argument.
+    /// Another watch on the stream already has the requested id. Invalid argument.
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateWatchId,
-    /// The watches of this member take too much memory. etcd has no such limit. Resource exhausted.
+    /// This member's watches use too much memory. etcd has no such limit. Resource exhausted.
     #[error("etcdserver: too many watchers")]
     TooManyWatchers,
     /// A lease that does not exist. Not found.
@@ -62,20 +62,20 @@ pub enum KvError {
     /// Out of range.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
-    /// A put after which one revision could not delete all keys of the lease. etcd has no such
+    /// A put that would give its lease more keys than one revision can delete. etcd has no such
     /// limit. Invalid argument.
     #[error("etcdserver: request is too large: the lease has too many keys, use another one")]
     LeaseTooLarge,
     /// A member that is not in the cluster. Not found.
     #[error("etcdserver: member not found")]
     MemberNotFound,
-    /// A put while a member is short of space. Resource exhausted.
+    /// A put while a member is low on space. Resource exhausted.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// A write while a member's data are damaged. Data loss.
+    /// A write while a member's data is corrupt. Data loss.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// The caller may not do this, or a change of users is invalid. The status depends on the reason.
+    /// The caller is not authorized, or an auth change is invalid. The status depends on the cause.
     #[error(transparent)]
     Auth(#[from] AuthError),
     /// A command that cannot be decoded. Invalid argument.
@@ -92,15 +92,15 @@ pub enum ReadError {
     /// The transaction writes, so it has to go through the log.
     #[error("the transaction writes: propose it as a command instead of reading it")]
     NotReadOnly,
-    /// The disk failed, or its data are damaged.
+    /// The disk failed or its data is corrupt.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The caller has cancelled it.
+    /// The caller cancelled the read.
     #[error("the read was cancelled")]
     Cancelled,
 }
 
-/// Why an operation inside the crate failed: it is rejected, or the disk failed.
+/// Why an internal operation failed: the request was rejected, or the disk failed.
 #[derive(Debug)]
 pub(crate) enum Failed {
     Request(KvError),

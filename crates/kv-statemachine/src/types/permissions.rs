@@ -8,19 +8,19 @@ use crate::types::request::{
     DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
 };
 
-/// What is done with keys. The numbers are etcd's.
+/// A kind of access to keys, numbered as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Access {
-    /// Read, compare and watch them.
+    /// Read, compare and watch.
     Read = 0,
-    /// Put and delete them.
+    /// Put and delete.
     Write = 1,
     /// Both.
     ReadWrite = 2,
 }
 
 impl Access {
-    /// The name in etcdctl's commands.
+    /// The name that etcdctl uses.
     pub fn name(self) -> &'static str {
         match self {
             Access::Read => "read",
@@ -29,7 +29,7 @@ impl Access {
         }
     }
 
-    /// `Read`, `Write` or both of them. Each may be permitted by another role.
+    /// Splits this into `Read` and `Write`, each of which may be granted by a different role.
     pub(crate) fn parts(self) -> &'static [Access] {
         match self {
             Access::Read => &[Access::Read],
@@ -39,20 +39,20 @@ impl Access {
     }
 }
 
-/// What a role may do with some keys.
+/// A role's access to a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Permission {
-    /// What it may do.
+    /// The kind of access.
     pub access: Access,
-    /// With which keys.
+    /// The keys that it covers.
     pub range: KeyRange,
 }
 
-/// A list of permissions that users can be given.
+/// A set of permissions that can be granted to users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     permissions: Vec<Permission>,
-    /// The keys that may be read, and those that may be written.
+    /// The readable keys and the writable keys.
     pub(crate) keys: [KeySet; 2],
 }
 
@@ -66,26 +66,26 @@ impl Role {
         Role { permissions, keys }
     }
 
-    /// The permissions, ordered by their first keys.
+    /// The permissions, ordered by start key.
     pub fn permissions(&self) -> &[Permission] {
         &self.permissions
     }
 }
 
-/// What a request needs, in addition to a caller who is not anonymous.
+/// A permission that a request requires, in addition to an authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// The role `root`.
+    /// The `root` role.
     Root,
     /// Access to the whole range, whether or not its keys exist.
     Keys(Access, KeyRange),
-    /// Access to all keys that this lease has.
+    /// Access to all keys attached to this lease.
     LeaseKeys(Access, i64),
-    /// Read access to all keys that have a lease. This is not cheap to check.
+    /// Read access to all keys attached to any lease. This is expensive to check.
     AllLeaseKeys,
 }
 
-/// What an operation needs.
+/// Returns the permissions that an operation requires.
 pub fn needs(operation: &Operation) -> Vec<Need> {
     match operation {
         Operation::Put(put) => needs_of_put(put).collect(),
@@ -103,8 +103,8 @@ pub fn needs(operation: &Operation) -> Vec<Need> {
     }
 }
 
-/// What a transaction needs. Comparisons count as reads, since their results reveal values. Both
-/// branches count, whichever is executed.
+/// Returns the permissions that a transaction requires. Comparisons count as reads because their
+/// results reveal values. Both branches count, regardless of which one runs.
 pub fn needs_of_txn(txn: &TxnRequest) -> Vec<Need> {
     let read = |range: &KeyRange| Need::Keys(Access::Read, range.clone());
     let mut needs: Vec<Need> = txn.compare.iter().map(|compare| read(&compare.range)).collect();
@@ -119,8 +119,8 @@ pub fn needs_of_txn(txn: &TxnRequest) -> Vec<Need> {
     needs
 }
 
-/// A put needs the other keys of its lease too. Otherwise anybody could add a key to the lease of
-/// another user, who could then neither renew nor revoke it.
+/// A put also requires access to the other keys of its lease. Otherwise anyone could attach a key
+/// to another user's lease, and that user could no longer renew or revoke it.
 fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = Need> {
     let key = Need::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
     let lease = (put.lease != 0).then_some(Need::LeaseKeys(Access::Write, put.lease));
@@ -135,7 +135,7 @@ fn write_access(returns_previous: bool) -> Access {
     if returns_previous { Access::ReadWrite } else { Access::Write }
 }
 
-/// The keys from `start` up to, not including, `end`. Never empty.
+/// The half-open key interval `[start, end)`. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Interval {
     start: Bytes,
@@ -149,7 +149,7 @@ enum End {
 }
 
 impl Interval {
-    /// A range that ends before it begins counts as its first key.
+    /// An inverted range is treated as its start key alone.
     pub(crate) fn of(range: &KeyRange) -> Interval {
         let end = if range.is_single() || range.is_empty() {
             End::Before([&range.key[..], b"\0"].concat().into())
@@ -160,7 +160,7 @@ impl Interval {
     }
 }
 
-/// Intervals in order, with at least one key between any two.
+/// Sorted intervals, with at least one key between any two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeySet(pub Vec<Interval>);
 
@@ -170,7 +170,7 @@ impl KeySet {
         self.0[..after].last().is_some_and(|own| interval.end <= own.end)
     }
 
-    /// The starts and ends of the ranges that are not in the set.
+    /// Iterates over the start and end of each range that is not in the set.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let starts = self.0.iter().filter_map(|interval| match &interval.end {
             End::Before(key) => Some(&key[..]),

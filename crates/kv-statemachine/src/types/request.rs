@@ -1,4 +1,4 @@
-//! Commands and requests. Fields have the meaning of etcd's fields of the same name.
+//! Commands and requests. Each field means the same as the etcd field of that name.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use crate::types::auth::AuthChange;
 /// The format version of a new store, and the oldest one that this release reads.
 pub(crate) const FIRST_FORMAT: u32 = 3;
 
-/// The format version with users and roles. A release without them would let everybody in.
+/// The format version that added users and roles. An older release would let everyone in.
 pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
 
 /// A command in the log.
@@ -25,35 +25,35 @@ pub enum Operation {
     Txn(TxnRequest),
     /// Remove history.
     Compact(CompactRequest),
-    /// Set a member's attributes. Does not raise the revision.
+    /// Set a member's attributes. Does not increment the revision.
     SetMemberAttributes {
         /// The member. It must be in the cluster when the entry is applied.
         member: NodeId,
         /// Its new attributes.
         attributes: MemberAttributes,
     },
-    /// Raise or clear an alarm. Does not raise the revision.
+    /// Raise or clear an alarm. Does not increment the revision.
     Alarm(AlarmRequest),
-    /// Grant a lease. Does not raise the revision.
+    /// Grant a lease. Does not increment the revision.
     GrantLease(GrantLeaseRequest),
     /// Delete a lease and its keys.
     RevokeLease {
         /// The lease.
         lease: i64,
     },
-    /// Begin the TTL of a lease again. Only leases with a long TTL are renewed through the log; see
-    /// `lease.rs`. Does not raise the revision.
+    /// Restart a lease's TTL. Only long leases are renewed through the log; see `state/leases.rs`.
+    /// Does not increment the revision.
     RenewLease {
         /// The lease.
         lease: i64,
         /// The index of the entry that granted it.
         granted_at: Index,
     },
-    /// The leader measured that time has passed. No request of a client becomes this operation.
+    /// A lease expiry or clock tick measured by the leader. Never the result of a client request.
     LeaseTime(LeaseTimeRequest),
-    /// Change users, roles or permissions. Does not raise the revision.
+    /// Change users, roles or permissions. Does not increment the revision.
     Auth(AuthChange),
-    /// Tell all members about a new token of the caller. Does not change the state.
+    /// Announce the caller's new token to all members. Does not change the state.
     Login {
         /// The hash of the token.
         token_hash: Bytes,
@@ -61,9 +61,9 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The format version that a member must know to apply this command (docs/upgrades.md). A node
-    /// proposes the command only if all members know that version. When it is applied, the state
-    /// gets that version, and older releases reject the state.
+    /// The format version that a member must support to apply this command (docs/upgrades.md). A
+    /// node proposes the command only if all members support that version. Applying it raises the
+    /// state to that version, after which older releases reject the state.
     pub fn format_version(&self) -> u32 {
         match self {
             Operation::Put(_)
@@ -81,12 +81,12 @@ impl Operation {
     }
 }
 
-/// The attributes of a member that clients can see.
+/// A member's client-visible attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberAttributes {
-    /// The name that its operator gave it.
+    /// The name assigned by the operator.
     pub name: String,
-    /// The URLs for clients.
+    /// The client URLs.
     pub client_urls: Vec<String>,
 }
 
@@ -100,7 +100,7 @@ pub struct MemberAttributes {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
-    /// The first key, not empty.
+    /// The start key. Must not be empty.
     pub key: Bytes,
     /// Where the range ends; see above.
     pub range_end: Bytes,
@@ -112,7 +112,7 @@ impl KeyRange {
         KeyRange { key: key.into(), range_end: Bytes::new() }
     }
 
-    /// From a key up to, not including, another.
+    /// The half-open range `[key, range_end)`.
     pub fn between(key: impl Into<Bytes>, range_end: impl Into<Bytes>) -> KeyRange {
         KeyRange { key: key.into(), range_end: range_end.into() }
     }
@@ -122,7 +122,7 @@ impl KeyRange {
         KeyRange::between(key, Bytes::from_static(b"\0"))
     }
 
-    /// Every key that begins with these bytes; every key at all if they are empty.
+    /// Every key with this prefix. An empty prefix matches all keys.
     pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
         let prefix = prefix.into();
         if prefix.is_empty() {
@@ -143,17 +143,17 @@ impl KeyRange {
         self.range_end.is_empty()
     }
 
-    /// Whether it is a range that ends before it begins.
+    /// Whether this is an empty or inverted range.
     pub(crate) fn is_empty(&self) -> bool {
         !self.is_single() && self.end().is_some_and(|end| end <= self.key.as_ref())
     }
 
-    /// Whether a key is in the range. Not for a single key.
+    /// Whether a key is in the range. Must not be called on a single key.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.key.as_ref() <= key && self.end().is_none_or(|end| key < end)
     }
 
-    /// The first key after the range, or `None` if the range has no end. Not for a single key.
+    /// The exclusive end, or `None` if the range is unbounded. Must not be called on a single key.
     pub(crate) fn end(&self) -> Option<&[u8]> {
         (self.range_end.as_ref() != b"\0").then_some(self.range_end.as_ref())
     }
@@ -170,27 +170,27 @@ impl fmt::Display for KeyRange {
 /// Reads keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RangeRequest {
-    /// Which keys.
+    /// The keys to read.
     pub range: KeyRange,
-    /// The maximum number of keys; 0 or less: no limit.
+    /// The maximum number of keys to return; 0 or less means no limit.
     pub limit: i64,
-    /// The state as of this revision; 0 or less: the latest.
+    /// The revision to read at; 0 or less means the latest.
     pub revision: i64,
-    /// The order of the keys.
+    /// The sort order.
     pub sort_order: SortOrder,
-    /// What the keys are ordered by.
+    /// The field to sort by.
     pub sort_target: SortTarget,
-    /// Leave the values out.
+    /// Omit the values.
     pub keys_only: bool,
     /// Return only the number of keys.
     pub count_only: bool,
-    /// Leave out keys with a lower mod revision than this; 0: no bound.
+    /// Omit keys with a lower mod revision; 0 means no bound.
     pub min_mod_revision: i64,
-    /// Leave out keys with a higher mod revision than this; 0: no bound.
+    /// Omit keys with a higher mod revision; 0 means no bound.
     pub max_mod_revision: i64,
-    /// Leave out keys with a lower create revision than this; 0: no bound.
+    /// Omit keys with a lower create revision; 0 means no bound.
     pub min_create_revision: i64,
-    /// Leave out keys with a higher create revision than this; 0: no bound.
+    /// Omit keys with a higher create revision; 0 means no bound.
     pub max_create_revision: i64,
 }
 
@@ -201,21 +201,21 @@ impl RangeRequest {
     }
 }
 
-/// The order of a range's keys. The numbers are etcd's.
+/// The sort order of a range, numbered as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortOrder {
-    /// Smallest first. Without filters, only the first `limit` + 1 keys of the range are read and
+    /// Ascending. Without filters, only the first `limit + 1` keys of the range are read and
     /// sorted, as in etcd.
     #[default]
     None = 0,
-    /// Smallest first.
+    /// Ascending.
     Ascend = 1,
-    /// Largest first.
+    /// Descending.
     Descend = 2,
 }
 
 impl SortOrder {
-    /// The order for etcd's number, or `None`.
+    /// Converts from etcd's enum value. Returns `None` if it is unknown.
     pub fn from_number(number: i32) -> Option<SortOrder> {
         match number {
             0 => Some(SortOrder::None),
@@ -226,13 +226,13 @@ impl SortOrder {
     }
 }
 
-/// What the keys of a range are ordered by. The numbers are etcd's.
+/// The field to sort a range by, numbered as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortTarget {
     /// The key.
     #[default]
     Key = 0,
-    /// How often the key was written since it was created.
+    /// The number of writes since the key was created.
     Version = 1,
     /// The create revision.
     Create = 2,
@@ -243,7 +243,7 @@ pub enum SortTarget {
 }
 
 impl SortTarget {
-    /// The target for etcd's number, or `None`.
+    /// Converts from etcd's enum value. Returns `None` if it is unknown.
     pub fn from_number(number: i32) -> Option<SortTarget> {
         match number {
             0 => Some(SortTarget::Key),
@@ -259,11 +259,11 @@ impl SortTarget {
 /// Writes one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PutRequest {
-    /// The key, not empty.
+    /// The key. Must not be empty.
     pub key: Bytes,
-    /// Its new value.
+    /// The new value.
     pub value: Bytes,
-    /// The lease that it is attached to; 0: none.
+    /// The lease to attach the key to, or 0 for none.
     pub lease: i64,
     /// Return the previous version.
     pub prev_kv: bool,
@@ -283,31 +283,31 @@ impl PutRequest {
 /// Deletes keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DeleteRangeRequest {
-    /// Which keys.
+    /// The keys to delete.
     pub range: KeyRange,
-    /// Return the previous version.
+    /// Return the deleted versions.
     pub prev_kv: bool,
 }
 
-/// Runs one list of steps if all comparisons hold, otherwise another, in one revision.
+/// Runs one list of steps if all comparisons hold and another if not, in a single revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnRequest {
-    /// The conditions. An empty list holds.
+    /// The conditions. An empty list always holds.
     pub compare: Vec<Compare>,
-    /// The steps if they hold, in order.
+    /// The steps to run if the conditions hold, in order.
     pub success: Vec<RequestOp>,
-    /// The steps otherwise, in order.
+    /// The steps to run otherwise, in order.
     pub failure: Vec<RequestOp>,
 }
 
 impl TxnRequest {
-    /// Whether both branches contain only ranges. Such a transaction need not go through the log.
+    /// Whether both branches contain only ranges. Such a transaction can bypass the log.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, RequestOp::Range(_)))
     }
 
-    /// The total cost of the steps of the branch that costs more. For a nested transaction, `cost`
-    /// is called with its steps.
+    /// The total cost of the more expensive branch. For a nested transaction, `cost` is called on
+    /// its steps.
     pub(crate) fn max_branch_cost(&self, cost: &dyn Fn(&RequestOp) -> u64) -> u64 {
         let of_step = |step: &RequestOp| match step {
             RequestOp::Txn(txn) => txn.max_branch_cost(cost),
@@ -330,21 +330,21 @@ pub struct Compare {
     pub operand: CompareOperand,
 }
 
-/// How the key's property must relate to the operand. The numbers are etcd's.
+/// How the key's property must relate to the operand, numbered as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CompareResult {
-    /// It is the same.
+    /// Equal to the operand.
     Equal = 0,
-    /// It is greater.
+    /// Greater than the operand.
     Greater = 1,
-    /// It is less.
+    /// Less than the operand.
     Less = 2,
-    /// It is not the same.
+    /// Not equal to the operand.
     NotEqual = 3,
 }
 
 impl CompareResult {
-    /// The relation for etcd's number, or `None`.
+    /// Converts from etcd's enum value. Returns `None` if it is unknown.
     pub fn from_number(number: i32) -> Option<CompareResult> {
         match number {
             0 => Some(CompareResult::Equal),
@@ -356,8 +356,8 @@ impl CompareResult {
     }
 }
 
-/// The property to compare, with the operand. For a key that does not exist all numbers are zero,
-/// and no condition on its value holds.
+/// The property to compare, and the operand. For a missing key, all numbers are zero and no value
+/// condition holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CompareOperand {
     /// The key's version.
@@ -389,14 +389,14 @@ pub enum RequestOp {
 /// Grants a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GrantLeaseRequest {
-    /// Its id, not 0. No existing lease may have the same id.
+    /// The lease id. Must be nonzero and not in use.
     pub lease: i64,
-    /// Its TTL in seconds; less than 1 counts as 1.
+    /// The TTL in seconds. Values below 1 are raised to 1.
     pub ttl_seconds: i64,
 }
 
-/// What a leader measured. It has an effect only if its log entry is of the term in which the
-/// leader measured the time.
+/// A time measurement by the leader. It takes effect only if its log entry has the term in which
+/// the measurement was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTimeRequest {
     /// The term in which the time was measured.
@@ -405,21 +405,20 @@ pub struct LeaseTimeRequest {
     pub event: LeaseTimeEvent,
 }
 
-/// What a leader measured about the time of leases.
+/// A lease timing event measured by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LeaseTimeEvent {
-    /// The TTL of a lease has passed. The lease and its keys are deleted.
+    /// A lease's TTL has elapsed. The lease and its keys are deleted.
     Expired {
         /// The lease.
         lease: i64,
-        /// The index of the entry that granted or renewed it, from which the TTL was measured. If a
-        /// later one has renewed the lease, or granted it anew, nothing happens.
+        /// The index of the grant or renewal from which the TTL was measured. The event is ignored
+        /// if a later entry has renewed the lease or granted its id again.
         renewed_at: Index,
     },
-    /// The replicated clock, which measures leases with a long TTL across changes of the leader,
-    /// makes its next tick.
+    /// A tick of the replicated clock, which measures long leases across leader changes.
     Ticked {
-        /// The clock's new value: the number of all ticks so far, including this one.
+        /// The clock's new value: the total number of ticks, including this one.
         ticks: u64,
     },
 }

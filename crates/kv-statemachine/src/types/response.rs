@@ -1,4 +1,4 @@
-//! Replies and responses. Each response has the revision that etcd puts into its header.
+//! Replies and responses. Each response carries the revision that etcd puts in its header.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,41 +19,40 @@ pub struct Reply {
 /// The response to a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Response {
-    /// To a put.
+    /// A put succeeded.
     Put(PutResponse),
-    /// To a deletion.
+    /// A delete succeeded.
     DeleteRange(DeleteRangeResponse),
-    /// To a transaction.
+    /// A transaction ran.
     Txn(TxnResponse),
-    /// To a deletion or a transaction that was applied, but whose full response would exceed the
-    /// limit.
+    /// A delete or transaction was applied, but its full response would exceed the size limit.
     TooLarge {
-        /// The revision after it.
+        /// The revision after the command.
         revision: i64,
     },
-    /// To a compaction.
+    /// A compaction took effect.
     Compact(CompactResponse),
-    /// To setting a member's attributes.
+    /// A member's attributes were set.
     MemberAttributes,
-    /// To an alarm request: the alarm, if it is raised now or was cleared.
+    /// An alarm request ran. Contains the alarm if it is now active or was just cleared.
     Alarm(Option<Alarm>),
-    /// To the grant of a lease.
+    /// A lease was granted.
     GrantLease(GrantLeaseResponse),
-    /// To the revocation of a lease.
+    /// A lease was revoked.
     RevokeLease {
-        /// The revision after it.
+        /// The revision after the revocation.
         revision: i64,
     },
-    /// To the renewal of a lease through the log.
+    /// A lease was renewed through the log.
     RenewLease,
-    /// To a leader's measurement of time.
+    /// A lease expiry or clock tick was applied.
     LeaseTime {
         /// Whether it changed anything.
         has_effect: bool,
     },
-    /// To a change of users, roles or permissions.
+    /// Users, roles or permissions were changed.
     Auth,
-    /// To a login: the index of its entry.
+    /// A login was applied. Contains the index of its entry.
     Login(Index),
 }
 
@@ -83,15 +82,15 @@ impl Response {
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The revision of its last creation.
+    /// The revision at which the key was last created.
     pub create_revision: i64,
-    /// The revision of its last write.
+    /// The revision at which the key was last written.
     pub mod_revision: i64,
-    /// How often it was written since its last creation. The creation counts too.
+    /// The number of writes since the key was last created, including the first.
     pub version: i64,
-    /// Its value.
+    /// The value.
     pub value: Bytes,
-    /// The lease that it is attached to; 0: none.
+    /// The lease that the key is attached to, or 0 for none.
     pub lease: i64,
 }
 
@@ -113,7 +112,7 @@ impl fmt::Display for KeyValue {
     }
 }
 
-/// The answer to a [`RangeRequest`](crate::RangeRequest).
+/// The response to a [`RangeRequest`](crate::RangeRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RangeResponse {
     /// The latest revision at the time of the read, whichever revision was requested.
@@ -126,7 +125,7 @@ pub struct RangeResponse {
     pub count: i64,
 }
 
-/// The answer to a [`PutRequest`](crate::PutRequest).
+/// The response to a [`PutRequest`](crate::PutRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PutResponse {
     /// The revision of the write.
@@ -135,7 +134,7 @@ pub struct PutResponse {
     pub prev_kv: Option<KeyValue>,
 }
 
-/// The answer to a [`DeleteRangeRequest`](crate::DeleteRangeRequest).
+/// The response to a [`DeleteRangeRequest`](crate::DeleteRangeRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DeleteRangeResponse {
     /// The revision of the write, or the latest one if there was nothing to delete.
@@ -146,7 +145,7 @@ pub struct DeleteRangeResponse {
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// The answer to a [`TxnRequest`](crate::TxnRequest).
+/// The response to a [`TxnRequest`](crate::TxnRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnResponse {
     /// The revision after the transaction; 0 in a nested one, as in etcd.
@@ -157,41 +156,42 @@ pub struct TxnResponse {
     pub responses: Vec<ResponseOp>,
 }
 
-/// The answer to one step of a transaction.
+/// The response to one step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ResponseOp {
-    /// To a range.
+    /// The response to a range.
     Range(RangeResponse),
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a deletion.
+    /// The response to a delete.
     DeleteRange(DeleteRangeResponse),
-    /// To a nested transaction.
+    /// The response to a nested transaction.
     Txn(TxnResponse),
 }
 
-/// The answer to a [`CompactRequest`](crate::CompactRequest).
+/// The response to a [`CompactRequest`](crate::CompactRequest).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactResponse {
     /// The latest revision.
     pub revision: i64,
 }
 
-/// A lease that exists.
+/// A live lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
-    /// Its id.
+    /// The lease id.
     pub id: i64,
     /// The granted TTL, in seconds.
     pub ttl_seconds: i64,
-    /// The index of the entry that granted it.
+    /// The index of the entry that granted the lease.
     pub granted_at: Index,
-    /// The index of the entry that renewed it last, or granted it. Only long leases are renewed by
-    /// entries.
+    /// The index of the entry that last renewed or granted the lease. Only long leases are renewed
+    /// through the log.
     pub renewed_at: Index,
-    /// The ticks of the replicated clock when that entry was applied.
+    /// The value of the replicated clock when the `renewed_at` entry was applied.
     pub(crate) tick: u64,
-    /// The size of its keys as a deletion counts them. At most [`MAX_LEASE_BYTES`](super::limits::MAX_LEASE_BYTES).
+    /// The total size of its keys, as charged to a delete. At most
+    /// [`MAX_LEASE_BYTES`](super::limits::MAX_LEASE_BYTES).
     pub(crate) bytes: u64,
 }
 
@@ -202,7 +202,7 @@ impl Lease {
     }
 }
 
-/// The answer to a [`GrantLeaseRequest`](crate::GrantLeaseRequest).
+/// The response to a [`GrantLeaseRequest`](crate::GrantLeaseRequest).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GrantLeaseResponse {
     /// The latest revision.
@@ -213,8 +213,8 @@ pub struct GrantLeaseResponse {
     pub ttl_seconds: i64,
 }
 
-/// A hash of versions, equal to etcd's `HashKV`: stores that applied the same writes have the same
-/// hash, whether they are etcd's or this one.
+/// A hash of versions, compatible with etcd's `HashKV`: etcd and Balsa stores that applied the same
+/// writes have the same hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HashKv {
     /// The latest revision when it was computed.

@@ -3,25 +3,25 @@
 use crate::types::request::KeyRange;
 use crate::types::response::KeyValue;
 
-/// What a watcher gets.
+/// Selects the changes that a watcher receives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// The keys, which need not exist.
+    /// The keys to watch. They do not have to exist.
     pub range: KeyRange,
-    /// The first revision whose changes are returned; 0: the next one. It may lie in the future.
+    /// The first revision to report, or 0 for the next one. May be in the future.
     pub start_revision: i64,
-    /// Leave out puts.
+    /// Filter out puts.
     pub no_put: bool,
-    /// Leave out deletions.
+    /// Filter out deletes.
     pub no_delete: bool,
     /// Return the previous version with each change.
     pub prev_kv: bool,
-    /// Notify of the progress from time to time while there are no changes.
+    /// Send periodic progress notifications while there are no changes.
     pub progress_notify: bool,
 }
 
 impl WatchRequest {
-    /// The changes of these keys from now on.
+    /// Watches these keys from now on.
     pub fn of(range: KeyRange) -> WatchRequest {
         WatchRequest { range, ..WatchRequest::default() }
     }
@@ -36,13 +36,13 @@ impl From<KeyRange> for WatchRequest {
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
-/// One change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Event {
     /// What happened.
@@ -50,7 +50,7 @@ pub struct Event {
     /// The version that was written. For a deletion, only the key and the revision of the deletion
     /// (as the mod revision).
     pub kv: KeyValue,
-    /// The version before, if it was requested, existed and is not compacted.
+    /// The previous version, if it was requested, existed and is not compacted.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -60,7 +60,7 @@ impl Event {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }
 
-    /// How much memory it takes, in bytes.
+    /// The event's memory footprint, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let of = |kv: &KeyValue| kv.key.len() + kv.value.len();
         size_of::<Event>() + of(&self.kv) + self.prev_kv.as_ref().map_or(0, of)
@@ -70,23 +70,23 @@ impl Event {
 /// What a [`WatchStream`](crate::watch::WatchStream) returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchUpdate {
-    /// Changes, in order. All changes of their revisions that the watcher wants are among them.
+    /// Events in order. Each revision is complete: all its matching changes are included.
     Events {
         /// The watcher.
         watcher: i64,
-        /// The watcher has been given all changes up to this revision.
+        /// The watcher has received all changes up to this revision.
         revision: i64,
-        /// At least one.
+        /// The events. Never empty.
         events: Vec<Event>,
     },
     /// There are no further changes up to this revision.
     Progress {
-        /// The watcher. `None`: all watchers of the stream.
+        /// The watcher, or `None` for all watchers of the stream.
         watcher: Option<i64>,
         /// The revision.
         revision: i64,
     },
-    /// The watcher has ended, because changes that it needs are compacted.
+    /// The watcher has ended because changes that it needs were compacted.
     Compacted {
         /// The watcher.
         watcher: i64,

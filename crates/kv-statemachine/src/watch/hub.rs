@@ -1,5 +1,5 @@
-//! The hub gives new changes to all watchers that are up to date. These are the watchers that have
-//! been given all earlier changes.
+//! The hub delivers new changes to all up-to-date watchers: those that have received all earlier
+//! changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -11,9 +11,8 @@ use raft_storage::{Mutation, StorageError};
 
 use super::queue::{Queue, lock};
 use super::{
-    MAX_REVISION_BYTES, PIECE_BYTES, Piece, PieceLimits, WatchConfig, Watcher, WatcherIndex,
+    BATCH_BYTES, BatchLimits, EventBatch, MAX_REVISION_BYTES, WatchConfig, Watcher, WatcherIndex,
 };
-
 use crate::mvcc::rows::{LATEST, Version};
 use crate::read::view::{KvView, LatestView};
 use crate::types::error::KvError;
@@ -22,16 +21,16 @@ use crate::types::limits::MAX_WATCHER_BYTES;
 /// The value of [`WatchHub::read_through`] if there are no up-to-date watchers.
 const NO_WATCHERS: i64 = i64::MAX;
 
-/// How many bytes [`WatchHub::offer`] keeps at most.
+/// The maximum number of bytes that [`WatchHub::offer`] caches.
 const MAX_OFFERED_BYTES: usize = 4 << 20;
 
-/// Gives new changes to the watchers of one store.
+/// Delivers new changes to the watchers of one store.
 pub struct WatchHub {
     latest: LatestView,
     up_to_date: Mutex<UpToDate>,
-    /// The revision up to which no up-to-date watcher needs the history any more:
-    /// [`UpToDate::through`], or [`NO_WATCHERS`]. It is not in the lock, since the state machine
-    /// must not wait for the hub.
+    /// The revision up to which no up-to-date watcher still needs history: [`UpToDate::through`],
+    /// or [`NO_WATCHERS`]. It is outside the lock because the state machine must never wait for the
+    /// hub.
     read_through: AtomicI64,
     /// The rows from [`WatchHub::offer`], and their size in bytes.
     offered: Mutex<(Vec<Bytes>, usize)>,
@@ -46,17 +45,17 @@ pub struct WatchHub {
 /// The watchers that are up to date.
 #[derive(Default)]
 pub(super) struct UpToDate {
-    /// They have been given all changes up to this revision.
+    /// The watchers have received all changes up to this revision.
     pub through: i64,
     pub watchers: WatcherIndex,
-    /// The streams that want to know when the hub has read more, by number.
+    /// The streams to wake when the hub has read further, by stream number.
     pub waiting: BTreeMap<u64, Arc<Queue>>,
 }
 
-/// Counts of all streams.
+/// Counters across all streams.
 #[derive(Default)]
 pub(super) struct Counts {
-    /// The number of streams so far.
+    /// The number of streams ever created.
     pub all_streams: AtomicU64,
     /// The number of open streams.
     pub streams: AtomicU64,
@@ -68,7 +67,7 @@ pub(super) struct Counts {
     pub queued_bytes: AtomicU64,
 }
 
-/// The watchers of a store, for metrics.
+/// Watch statistics of a store, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchCounts {
     /// The number of streams.
@@ -77,10 +76,10 @@ pub struct WatchCounts {
     pub watchers: u64,
     /// The number of watchers that are behind: they still need older changes.
     pub behind: u64,
-    /// The number of events so far. An event counts once for each watcher that gets it.
+    /// The total number of events delivered. An event counts once per watcher that receives it.
     pub events: u64,
-    /// The size of the updates that are not taken yet, in bytes. Values that several updates share
-    /// count several times.
+    /// The size of all queued updates, in bytes. A value shared by several updates is counted for
+    /// each of them.
     pub queued_bytes: u64,
 }
 
@@ -98,17 +97,17 @@ impl WatchHub {
         }
     }
 
-    /// Sets the function that is called after each commit that has changes for
-    /// [`WatchHub::distribute`]. The thread that applies entries calls it, so it must return
-    /// quickly. Only the first call of this method has an effect.
+    /// Registers the callback to run after each commit that has changes for
+    /// [`WatchHub::distribute`]. It runs on the apply thread, so it must return quickly. Only the
+    /// first registration takes effect.
     pub fn set_wake(&self, wake: impl Fn() + Send + Sync + 'static) {
-        // An error means that a function is set already.
+        // An error means that a callback is already registered.
         let _ = self.wake.set(Box::new(wake));
     }
 
-    /// Replaces the default configuration. To be called once, before there are any watchers.
+    /// Replaces the default configuration. Call this once, before adding any watchers.
     pub fn configure(&self, config: WatchConfig) {
-        // An error means that the configuration is in use already.
+        // An error means that a configuration is already in use.
         let _ = self.config.set(config);
     }
 
@@ -121,7 +120,7 @@ impl WatchHub {
         self.config.get_or_init(WatchConfig::default)
     }
 
-    /// Gives new changes to the up-to-date watchers. Returns whether there are more.
+    /// Delivers new changes to the up-to-date watchers. Returns whether more remain.
     ///
     /// # Errors
     ///
@@ -132,12 +131,12 @@ impl WatchHub {
         if up_to_date.watchers.is_empty() || view.revision() < first {
             return Ok(false);
         }
-        // Only a snapshot that was installed can lack changes that the hub has not read.
+        // Changes that the hub has not read can be missing only after a snapshot install.
         let is_complete = first >= view.first_complete_revision();
         let &WatchConfig { live_changes, live_revision, queue_bytes, .. } = self.config();
-        let limits = PieceLimits {
+        let limits = BatchLimits {
             changes: live_changes,
-            bytes: PIECE_BYTES,
+            bytes: BATCH_BYTES,
             revision_changes: live_revision,
             revision_bytes: MAX_REVISION_BYTES,
         };
@@ -145,9 +144,9 @@ impl WatchHub {
         let versions = rows.iter().map(|row| Version::decode("latest", row));
         let versions = versions.collect::<Result<Vec<_>, _>>()?;
         let known = versions.iter().map(|version| (version.written, version)).collect();
-        let read = || Piece::read(view, &up_to_date.watchers, first, &limits, &known);
-        let Some(piece) = is_complete.then(read).transpose()?.flatten() else {
-            // Each stream finds out by itself which changes its watchers need, and whether these
+        let read = || EventBatch::read(view, &up_to_date.watchers, first, &limits, &known);
+        let Some(batch) = is_complete.then(read).transpose()?.flatten() else {
+            // Each stream works out for itself which changes its watchers need, and whether those
             // changes still exist.
             let watchers = up_to_date.watchers.take();
             watchers.iter().for_each(|watcher| watcher.fall_behind(first));
@@ -155,19 +154,19 @@ impl WatchHub {
             watchers.iter().for_each(|watcher| watcher.queue.wake());
             return Ok(false);
         };
-        let mut given = Vec::with_capacity(piece.events.len());
-        for (watcher, events) in piece.events.into_values() {
-            if !watcher.queue.push_if_room(&watcher, piece.through, events, queue_bytes) {
+        let mut notified = Vec::with_capacity(batch.events.len());
+        for (watcher, events) in batch.events.into_values() {
+            if !watcher.queue.push_if_room(&watcher, batch.through, events, queue_bytes) {
                 up_to_date.watchers.remove(&watcher);
                 watcher.fall_behind(first);
             }
-            given.push(watcher);
+            notified.push(watcher);
         }
         let waiting = std::mem::take(&mut up_to_date.waiting);
-        self.finish(up_to_date, piece.through);
+        self.finish(up_to_date, batch.through);
         waiting.values().for_each(|queue| queue.wake());
-        given.iter().for_each(|watcher| watcher.queue.wake());
-        Ok(piece.through < view.revision())
+        notified.iter().for_each(|watcher| watcher.queue.wake());
+        Ok(batch.through < view.revision())
     }
 
     /// The current counts.
@@ -182,8 +181,8 @@ impl WatchHub {
         }
     }
 
-    /// Keeps the new versions of a commit for the next [`WatchHub::distribute`], if there is room.
-    /// That saves a lookup for each event; what is missing is read from the store.
+    /// Caches a commit's new versions for the next [`WatchHub::distribute`], if there is room. This
+    /// saves a lookup per event; anything not cached is read from the store.
     pub(crate) fn offer(&self, batch: &[Mutation]) {
         if self.read_through() == NO_WATCHERS {
             return;
@@ -206,20 +205,20 @@ impl WatchHub {
         }
     }
 
-    /// Calls the function of [`WatchHub::set_wake`].
+    /// Runs the callback registered with [`WatchHub::set_wake`].
     pub fn wake(&self) {
         if let Some(wake) = self.wake.get() {
             wake();
         }
     }
 
-    /// Records that [`WatchHub::distribute`] will not be called again. Then compacted history is
-    /// removed without waiting for it.
+    /// Records that [`WatchHub::distribute`] will not be called again, so that the removal of
+    /// compacted history stops waiting for the hub.
     pub fn end(&self) {
         self.has_ended.store(true, Ordering::SeqCst);
     }
 
-    /// No up-to-date watcher needs the history up to this revision any more.
+    /// The revision up to which no up-to-date watcher still needs history.
     pub(crate) fn read_through(&self) -> i64 {
         match self.has_ended.load(Ordering::SeqCst) {
             true => NO_WATCHERS,
@@ -227,7 +226,7 @@ impl WatchHub {
         }
     }
 
-    /// Locks the up-to-date watchers, to add some. End with [`WatchHub::finish`].
+    /// Locks the up-to-date watchers in order to add some. Unlock with [`WatchHub::finish`].
     pub(super) fn lock_to_add(&self) -> MutexGuard<'_, UpToDate> {
         let mut up_to_date = lock(&self.up_to_date);
         if up_to_date.watchers.is_empty() {
@@ -243,16 +242,16 @@ impl WatchHub {
         lock(&self.up_to_date)
     }
 
-    /// The first revision at which a watcher that is not behind can be notified of the progress. A
-    /// client may connect again and continue there. With an earlier one, it would get changes
-    /// before its start, or again those that the watcher has read from the history.
+    /// The first revision that a progress notification may report to a watcher that is not behind.
+    /// A client may reconnect and resume from there. With an earlier revision, it would receive
+    /// changes from before its start, or duplicates of those already read from history.
     pub(super) fn first_progress(&self, watcher: &Watcher) -> i64 {
         let read = watcher.next() - 1;
         planted!(ProgressGoesBack, let read = 0);
         watcher.request.start_revision.max(read)
     }
 
-    /// Unlocks the up-to-date watchers. They have been given all changes up to a revision.
+    /// Unlocks the up-to-date watchers, which have now received all changes up to `through`.
     pub(super) fn finish(&self, mut up_to_date: MutexGuard<'_, UpToDate>, through: i64) {
         up_to_date.through = through;
         let through = if up_to_date.watchers.is_empty() { NO_WATCHERS } else { through };
@@ -265,7 +264,7 @@ impl Counts {
     ///
     /// # Errors
     ///
-    /// If all watchers together would be too large.
+    /// If the watchers would exceed their memory limit.
     pub fn add_watcher(&self, bytes: u64) -> Result<(), KvError> {
         if self.watcher_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_WATCHER_BYTES {
             self.watcher_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -282,7 +281,7 @@ impl Counts {
 }
 
 impl Watcher {
-    /// The watcher needs changes from revision `next` on, which its queue has no room for.
+    /// Marks the watcher as behind: its queue has no room for the changes from revision `next` on.
     fn fall_behind(self: &Arc<Watcher>, next: i64) {
         self.advance(next);
         self.queue.add_behind(Arc::clone(self));

@@ -1,4 +1,4 @@
-//! Watches: the changes of keys, for clients that wait for them.
+//! Watches: streams of key changes for clients.
 //!
 //! ```text
 //!                       up to date                             behind
@@ -10,17 +10,16 @@
 //!
 //! A [`WatchStream`] has any number of watchers, and one queue for all their updates.
 //!
-//! - A watcher is **up to date** if it has been given all changes that the hub has read. The
-//!   [`WatchHub`] reads each new change once, and gives it to all up-to-date watchers that it
-//!   concerns.
-//! - A watcher is **behind** if it starts in the past, or if its queue was full. The owner of the
-//!   stream then reads the missing changes with a [`HistoryReader`], in pieces, while the queue is
-//!   empty. When it has read them all, the watcher is up to date again.
+//! - A watcher is **up to date** if it has received all changes that the hub has read. The
+//!   [`WatchHub`] reads each new change once, and delivers it to all matching up-to-date watchers.
+//! - A watcher is **behind** if it starts in the past or its queue was full. The stream's owner
+//!   then reads the missing changes in batches with a [`HistoryReader`], whenever the queue is
+//!   empty. Once it has caught up, the watcher is up to date again.
 //!
-//! So a slow client takes a limited amount of memory, and does not delay other clients.
+//! A slow client therefore uses bounded memory and does not delay other clients.
 //!
-//! Pieces end between revisions. All changes of one revision are in one update, since a client
-//! continues after the last revision that it has seen.
+//! Batches end at revision boundaries. All changes of a revision are in one update, because a
+//! client resumes after the last revision that it has seen.
 //!
 //! **Compactions** remove changes that watchers may still need. The removal waits until the hub has
 //! read up to the compact revision, so an up-to-date watcher loses nothing, even if a change and
@@ -54,16 +53,16 @@ pub use stream::{HistoryBatch, HistoryReader, WatchStream};
 
 use queue::Queue;
 
-/// How much the watches of a store read and queue at a time.
+/// Limits on how much a store's watches read and queue at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchConfig {
-    /// How many changes the hub reads at a time. Meanwhile no watcher can be added or removed.
+    /// How many changes the hub reads per batch. Watchers cannot be added or removed meanwhile.
     pub live_changes: usize,
-    /// If a revision has more changes, each stream reads them by itself.
+    /// If a revision has more changes than this, each stream reads them on its own.
     pub live_revision: u32,
-    /// How many changes a [`HistoryReader`] reads at a time.
+    /// How many changes a [`HistoryReader`] reads per batch.
     pub history_changes: usize,
-    /// How many bytes of events may wait in the queue of one stream. One revision may exceed it.
+    /// How many bytes of events one stream may queue. A single revision may exceed this.
     pub queue_bytes: usize,
 }
 
@@ -80,12 +79,12 @@ impl Default for WatchConfig {
 
 /// One watcher of a stream.
 struct Watcher {
-    /// The id in its stream.
+    /// The watcher's id within its stream.
     id: i64,
     request: WatchRequest,
-    /// The first revision whose changes it gets.
+    /// The first revision to report.
     first: i64,
-    /// It has been given all changes before this revision. Not changed while it is up to date.
+    /// All changes before this revision have been delivered. Not updated while up to date.
     next: AtomicI64,
     /// The queue of its stream.
     queue: Arc<Queue>,
@@ -99,7 +98,7 @@ impl Watcher {
         Watcher { id, request, first, next, queue, has_ended }
     }
 
-    /// The number of its stream, and its own id.
+    /// A unique key: the stream number and the watcher id.
     fn number(&self) -> (u64, i64) {
         (self.queue.number, self.id)
     }
@@ -108,7 +107,7 @@ impl Watcher {
         self.next.load(Ordering::Relaxed)
     }
 
-    /// Records that it has been given all changes before a revision.
+    /// Records that all changes before `next` have been delivered.
     fn advance(&self, next: i64) {
         self.next.fetch_max(next, Ordering::Relaxed);
     }
@@ -121,30 +120,30 @@ impl Watcher {
         !is_filtered && change.at.main >= self.next()
     }
 
-    /// How much memory it takes, in bytes, approximately.
+    /// The watcher's approximate memory footprint, in bytes.
     fn bytes(&self) -> u64 {
         const OVERHEAD: usize = 512;
         (OVERHEAD + self.request.range.key.len() + self.request.range.range_end.len()) as u64
     }
 }
 
-/// An index that finds watchers by a key that they watch.
+/// An index from keys to the watchers that watch them.
 ///
-/// For single keys and prefixes, the cost of a search does not depend on the number of watchers.
-/// Other ranges are rare; each of them is compared with the key.
+/// For single keys and prefixes, a lookup costs the same regardless of the number of watchers.
+/// Other ranges are rare, and are scanned linearly.
 #[derive(Default)]
 struct WatcherIndex {
     keys: BTreeMap<Bytes, Group>,
     prefixes: BTreeMap<Bytes, Group>,
-    /// The lengths of the prefixes, each with the number of prefixes.
+    /// The number of prefixes of each length.
     prefix_lengths: BTreeMap<usize, usize>,
     ranges: Group,
 }
 
-/// Watchers by the numbers of their stream and their own, so that the order is always the same.
+/// Watchers by stream number and id, which keeps the order deterministic.
 type Group = BTreeMap<(u64, i64), Arc<Watcher>>;
 
-/// The part of the index in which a watcher is.
+/// The part of the index that holds a watcher.
 enum IndexKind {
     Key,
     Prefix(Bytes),
@@ -182,7 +181,7 @@ impl WatcherIndex {
         group.insert(watcher.number(), watcher);
     }
 
-    /// Removes a watcher. Does nothing if it is not there.
+    /// Removes a watcher, if present.
     fn remove(&mut self, watcher: &Watcher) {
         let number = watcher.number();
         match index_kind(&watcher.request.range) {
@@ -212,7 +211,7 @@ impl WatcherIndex {
         groups.flat_map(Group::into_values).collect()
     }
 
-    /// The watchers that want a change.
+    /// Returns the watchers that match a change.
     fn interested_in(&self, change: &ChangeRow) -> Vec<&Arc<Watcher>> {
         let key = change.key.as_ref();
         let lengths = self.prefix_lengths.keys().take_while(|length| **length <= key.len());
@@ -223,7 +222,7 @@ impl WatcherIndex {
     }
 }
 
-/// Removes a watcher from its group. Returns whether the group is gone with it.
+/// Removes a watcher from its group. Returns whether that emptied and removed the group.
 fn remove_from(groups: &mut BTreeMap<Bytes, Group>, key: &Bytes, number: (u64, i64)) -> bool {
     let Some(group) = groups.get_mut(key) else { return false };
     group.remove(&number);
@@ -238,28 +237,28 @@ impl FromIterator<Arc<Watcher>> for WatcherIndex {
     }
 }
 
-/// The events of consecutive revisions, for each watcher that wants some of them.
-struct Piece {
+/// The events of consecutive revisions, grouped by watcher.
+struct EventBatch {
     /// The last revision.
     through: i64,
-    /// By [`Watcher::number`], so that the order is always the same.
+    /// Keyed by [`Watcher::number`], which keeps the order deterministic.
     events: BTreeMap<(u64, i64), (Arc<Watcher>, Vec<Event>)>,
 }
 
-/// How many bytes of events a piece has at most, if it has more than one revision.
-const PIECE_BYTES: usize = 1 << 20;
-/// The same while the updates of all streams take too much memory.
-const SMALL_PIECE_BYTES: usize = 64 << 10;
+/// The maximum size of the events in a batch that spans several revisions, in bytes.
+const BATCH_BYTES: usize = 1 << 20;
+/// The batch size while the queues of all streams use too much memory.
+const SMALL_BATCH_BYTES: usize = 64 << 10;
 
-/// The most bytes of events that a single revision may have, for several watchers together.
+/// The maximum size of a single revision's events when read for several watchers, in bytes.
 const MAX_REVISION_BYTES: usize = 16 << 20;
 
-/// How much [`Piece::read`] reads. If several watchers get the same event, its key and values count
-/// once in the numbers of bytes.
-struct PieceLimits {
-    /// After this many changes, the piece ends with their revision.
+/// Limits for [`EventBatch::read`]. If several watchers receive the same event, its key and
+/// values count only once toward the byte limits.
+struct BatchLimits {
+    /// After this many changes, the batch ends with the current revision.
     changes: usize,
-    /// After this many bytes, the piece ends with their revision.
+    /// After this many bytes, the batch ends with the current revision.
     bytes: usize,
     /// If a single revision has more changes, nothing is read.
     revision_changes: u32,
@@ -267,25 +266,25 @@ struct PieceLimits {
     revision_bytes: usize,
 }
 
-impl Piece {
-    /// Reads the events from revision `first` on, which must not be compacted, up to the latest
-    /// revision or a limit. `None` if a single revision exceeds a limit. `known` has versions that
-    /// need not be read, by the changes that wrote them.
+impl EventBatch {
+    /// Reads events from revision `first`, which must not be compacted, up to the latest revision
+    /// or a limit. Returns `None` if a single revision exceeds a limit. `known` caches versions by
+    /// the change that wrote them.
     fn read(
         view: &KvView,
         watchers: &WatcherIndex,
         first: i64,
-        limits: &PieceLimits,
+        limits: &BatchLimits,
         known: &BTreeMap<Change, &Version>,
-    ) -> Result<Option<Piece>, StorageError> {
-        let mut piece = Piece { through: view.revision(), events: BTreeMap::new() };
+    ) -> Result<Option<EventBatch>, StorageError> {
+        let mut batch = EventBatch { through: view.revision(), events: BTreeMap::new() };
         let (mut examined, mut bytes, mut revision) = (0, 0, first);
         let mut bytes_before = 0;
         for change in changes(view.view.as_ref(), Change::first_of(first), view.revision()) {
             let change = change?;
             if change.at.main > revision {
                 if examined >= limits.changes || bytes >= limits.bytes {
-                    piece.through = change.at.main - 1;
+                    batch.through = change.at.main - 1;
                     break;
                 }
                 (revision, bytes_before) = (change.at.main, bytes);
@@ -309,10 +308,10 @@ impl Piece {
                 let new = || (Arc::clone(watcher), Vec::new());
                 let prev_kv = event.prev_kv.clone().filter(|_| watcher.request.prev_kv);
                 let event = Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
-                piece.events.entry(watcher.number()).or_insert_with(new).1.push(event);
+                batch.events.entry(watcher.number()).or_insert_with(new).1.push(event);
             }
         }
-        Ok(Some(piece))
+        Ok(Some(batch))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The queue of a stream, with the updates that its owner has not taken yet.
+//! A stream's queue of updates that its owner has not consumed yet.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -6,11 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use super::hub::Counts;
-use super::{Event, SMALL_PIECE_BYTES, WatchUpdate, Watcher};
-
+use super::{Event, SMALL_BATCH_BYTES, WatchUpdate, Watcher};
 use crate::types::limits::MAX_QUEUED_WATCH_BYTES;
 
-/// Events of one watcher are joined to updates of up to this size, in bytes.
+/// A watcher's events are coalesced into updates of up to this many bytes.
 const UPDATE_BYTES: usize = 1 << 20;
 
 pub(super) struct Queue {
@@ -24,12 +23,11 @@ pub(super) struct Queue {
 pub(super) struct Queued {
     updates: VecDeque<QueuedUpdate>,
     bytes: usize,
-    /// How many of the updates are notifications of the progress of all watchers.
+    /// How many of the updates are stream-wide progress notifications.
     common_progress: usize,
-    /// How many of these, the oldest ones, are void and will not be returned.
-    void_progress: usize,
-    /// The watchers that are behind, by id: the next changes for them have to be read from the
-    /// history.
+    /// How many of those, oldest first, are cancelled and will be skipped.
+    cancelled_progress: usize,
+    /// The watchers that are behind, by id. Their next changes must be read from history.
     pub behind: BTreeMap<i64, Arc<Watcher>>,
     /// Whether a [`HistoryReader`](super::HistoryReader) exists.
     pub is_reading: bool,
@@ -40,8 +38,8 @@ pub(super) struct Queued {
 struct QueuedUpdate {
     update: WatchUpdate,
     bytes: usize,
-    /// Whom it is for; `None` for all watchers of the stream. If the watcher has ended, the update
-    /// is not returned.
+    /// The recipient, or `None` for all watchers of the stream. The update is dropped if its
+    /// watcher has ended.
     watcher: Option<Arc<Watcher>>,
 }
 
@@ -55,7 +53,7 @@ impl Queue {
         lock(&self.queued)
     }
 
-    /// Wakes the task that waits for updates. To be called without any lock.
+    /// Wakes the task that is waiting for updates. No lock may be held.
     pub fn wake(&self) {
         let waker = self.lock().waker.take();
         if let Some(waker) = waker {
@@ -63,8 +61,8 @@ impl Queue {
         }
     }
 
-    /// Adds events if there are at most `max_bytes` then. An empty queue has room for any number,
-    /// since all changes of one revision must be in one update.
+    /// Adds events if the queue stays within `max_bytes`. An empty queue accepts any amount,
+    /// because all changes of a revision must be in one update.
     pub fn push_if_room(
         &self,
         watcher: &Arc<Watcher>,
@@ -75,8 +73,8 @@ impl Queue {
         let bytes: usize = events.iter().map(Event::bytes).sum();
         let mut queued = self.lock();
         let queued_by_all = self.counts.queued_bytes.load(Ordering::Relaxed);
-        let is_memory_short = queued_by_all > MAX_QUEUED_WATCH_BYTES;
-        let max_bytes = if is_memory_short { max_bytes.min(SMALL_PIECE_BYTES) } else { max_bytes };
+        let is_low_on_memory = queued_by_all > MAX_QUEUED_WATCH_BYTES;
+        let max_bytes = if is_low_on_memory { max_bytes.min(SMALL_BATCH_BYTES) } else { max_bytes };
         let is_full = queued.bytes + bytes > max_bytes;
         if is_full && !queued.updates.is_empty() {
             return false;
@@ -119,27 +117,27 @@ impl Queue {
         queued.updates.push_back(QueuedUpdate { update, bytes: 0, watcher: watcher.cloned() });
     }
 
-    /// Removes the next update and returns it.
+    /// Pops the next update.
     pub fn take(&self, queued: &mut Queued) -> Option<WatchUpdate> {
         while let Some(QueuedUpdate { update, bytes, watcher }) = queued.updates.pop_front() {
             self.subtract_bytes(queued, bytes);
-            let is_void = match watcher {
+            let is_cancelled = match watcher {
                 Some(watcher) => watcher.has_ended.load(Ordering::Relaxed),
                 None => {
                     queued.common_progress -= 1;
-                    let is_void = queued.void_progress > 0;
-                    queued.void_progress -= usize::from(is_void);
-                    is_void
+                    let is_cancelled = queued.cancelled_progress > 0;
+                    queued.cancelled_progress -= usize::from(is_cancelled);
+                    is_cancelled
                 }
             };
-            if !is_void {
+            if !is_cancelled {
                 return Some(update);
             }
         }
         None
     }
 
-    /// Ends a watcher. What the queue has for it is not returned any more.
+    /// Ends a watcher. Its queued updates are dropped.
     pub fn remove(&self, watcher: &Arc<Watcher>) {
         let mut queued = self.lock();
         watcher.has_ended.store(true, Ordering::Relaxed);
@@ -148,11 +146,11 @@ impl Queue {
         }
     }
 
-    /// Makes notifications of the progress of all watchers void. Returns whether there were some.
+    /// Cancels the queued stream-wide progress notifications. Returns whether there were any.
     pub fn cancel_common_progress(&self) -> bool {
         let mut queued = self.lock();
-        let are_some = queued.common_progress > queued.void_progress;
-        queued.void_progress = queued.common_progress;
+        let are_some = queued.common_progress > queued.cancelled_progress;
+        queued.cancelled_progress = queued.common_progress;
         are_some
     }
 
@@ -160,7 +158,7 @@ impl Queue {
     pub fn clear(&self) {
         let mut queued = self.lock();
         queued.updates.clear();
-        (queued.common_progress, queued.void_progress) = (0, 0);
+        (queued.common_progress, queued.cancelled_progress) = (0, 0);
         let bytes = queued.bytes;
         self.subtract_bytes(&mut queued, bytes);
     }
@@ -187,7 +185,7 @@ impl Queued {
         self.updates.is_empty()
     }
 
-    /// Whether this watcher is behind. Another one may have its id.
+    /// Whether this watcher is behind. Compares by identity, because ids can be reused.
     pub fn is_behind(&self, watcher: &Arc<Watcher>) -> bool {
         self.behind.get(&watcher.id).is_some_and(|found| Arc::ptr_eq(found, watcher))
     }

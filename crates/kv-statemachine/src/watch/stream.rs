@@ -1,7 +1,7 @@
-//! Streams of watchers, as their owners see them.
+//! Watch streams: the API for the task that consumes updates.
 //!
-//! A watcher is *behind* while it needs older changes, which a [`HistoryReader`] reads for it. Then
-//! it is *up to date*, and the hub gives it new changes.
+//! A watcher is *behind* while it needs older changes, which a [`HistoryReader`] reads for it.
+//! After that it is *up to date*, and the hub delivers new changes to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,38 +14,38 @@ use raft_storage::StorageError;
 use super::hub::WatchHub;
 use super::queue::{Queue, Queued};
 use super::{
-    Event, MAX_REVISION_BYTES, PIECE_BYTES, Piece, PieceLimits, SMALL_PIECE_BYTES, WatchRequest,
-    WatchUpdate, Watcher,
+    BATCH_BYTES, BatchLimits, Event, EventBatch, MAX_REVISION_BYTES, SMALL_BATCH_BYTES,
+    WatchRequest, WatchUpdate, Watcher,
 };
-
 use crate::read::view::KvView;
 use crate::types::error::KvError;
 use crate::types::limits::MAX_QUEUED_WATCH_BYTES;
 use crate::types::request::KeyRange;
 
-/// Watchers with a common queue. They end when the stream is dropped.
+/// A set of watchers that share a queue. They end when the stream is dropped.
 pub struct WatchStream {
     hub: Arc<WatchHub>,
     queue: Arc<Queue>,
     watchers: BTreeMap<i64, Entry>,
-    /// The next id for a watcher without one.
+    /// The next id to assign automatically.
     next_id: i64,
     is_progress_requested: bool,
-    /// Before this revision, some watcher cannot be notified of the progress. 0 if this has to be
-    /// found out.
+    /// The first revision that a progress notification may report to every watcher, or 0 if it must
+    /// be recomputed.
     progress_from: i64,
 }
 
 /// A watcher of a stream.
 struct Entry {
     watcher: Arc<Watcher>,
-    /// Whether it got no events since the last call of [`WatchStream::notify_progress`].
+    /// Whether the watcher has had no events since the last [`WatchStream::notify_progress`].
     is_quiet: bool,
 }
 
 impl WatchStream {
-    /// A stream without watchers. While it has some, [`WatchHub::distribute`] must be called after
-    /// each commit; compacted history is not removed before.
+    /// Creates an empty stream on the store of a [`KvReader`](crate::KvReader). While the stream
+    /// has watchers, [`WatchHub::distribute`] must be called after each commit; compacted history
+    /// is not removed until then.
     pub fn new(reader: impl Into<Arc<WatchHub>>) -> WatchStream {
         let hub: Arc<WatchHub> = reader.into();
         let counts = Arc::clone(&hub.counts);
@@ -82,7 +82,7 @@ impl WatchStream {
         if id == 0 {
             watcher.id = self.free_id();
         }
-        // A notification for all watchers that is not taken yet would be wrong for this one.
+        // A queued stream-wide progress notification would be wrong for the new watcher.
         self.is_progress_requested |= self.queue.cancel_common_progress();
         let (id, watcher) = (watcher.id, self.start(watcher));
         self.watchers.insert(id, Entry { watcher, is_quiet: true });
@@ -110,7 +110,7 @@ impl WatchStream {
         watcher
     }
 
-    /// The first revision whose changes a watcher gets. `None` if there is no such watcher.
+    /// The first revision that a watcher reports, or `None` if there is no such watcher.
     pub fn start_revision(&self, id: i64) -> Option<i64> {
         self.watchers.get(&id).map(|entry| entry.watcher.first)
     }
@@ -128,14 +128,14 @@ impl WatchStream {
         self.next_id - 1
     }
 
-    /// Ends a watcher, and drops the updates for it. Returns whether there was one with this id.
+    /// Ends a watcher and drops its updates. Returns whether the watcher existed.
     pub fn remove(&mut self, id: i64) -> bool {
         let Some(Entry { watcher, .. }) = self.watchers.remove(&id) else { return false };
         self.progress_from = 0;
         let hub = &self.hub;
         let mut up_to_date = hub.lock();
         up_to_date.watchers.remove(&watcher);
-        // This is done under the lock, so that a reader of history cannot add it again in between.
+        // Do this under the lock, so that a history reader cannot re-add the watcher in between.
         self.queue.remove(&watcher);
         let through = up_to_date.through;
         hub.finish(up_to_date, through);
@@ -143,14 +143,14 @@ impl WatchStream {
         true
     }
 
-    /// Requests a [`WatchUpdate::Progress`] for all watchers. It comes when all of them are up to
-    /// date and none starts in the future. It has no effect if there are no watchers.
+    /// Requests a [`WatchUpdate::Progress`] for all watchers. It is sent once all of them are up to
+    /// date and none starts in the future. Does nothing if there are no watchers.
     pub fn request_progress(&mut self) {
         self.is_progress_requested = !self.watchers.is_empty();
     }
 
-    /// Adds a [`WatchUpdate::Progress`] for each watcher that wants it, and that got no events
-    /// since the last call. To be called at regular intervals.
+    /// Queues a [`WatchUpdate::Progress`] for each watcher that asked for them and has had no
+    /// events since the last call. Call this periodically.
     pub fn notify_progress(&mut self) {
         let mut quiet = Vec::new();
         for (id, entry) in &mut self.watchers {
@@ -164,12 +164,12 @@ impl WatchStream {
         }
     }
 
-    /// Adds a notification for one watcher, if all changes so far are in the queue.
+    /// Queues a progress notification for one watcher, if all changes so far are queued.
     fn push_progress(&self, id: i64) {
         let Some(Entry { watcher, .. }) = self.watchers.get(&id) else { return };
         let hub = &self.hub;
-        // The hub adds events only while it has this lock. So all events up to this revision are in
-        // the queue before the notification.
+        // The hub adds events only while it holds this lock, so all events up to this revision
+        // precede the notification in the queue.
         let up_to_date = hub.lock();
         let mut queued = self.queue.lock();
         let is_behind = queued.is_behind(watcher);
@@ -181,9 +181,9 @@ impl WatchStream {
         }
     }
 
-    /// Adds a notification for all watchers, if all changes so far are in the queue. Otherwise the
-    /// hub wakes the task when it has read more. Most calls do not look at each watcher, since this
-    /// is called for each update.
+    /// Queues a stream-wide progress notification, if all changes so far are queued. Otherwise the
+    /// hub wakes the task once it has read further. This runs for every update, so most calls avoid
+    /// visiting each watcher.
     fn push_common_progress(&mut self) -> bool {
         let hub = &self.hub;
         let mut up_to_date = hub.lock();
@@ -207,10 +207,10 @@ impl WatchStream {
         have_all_changes
     }
 
-    /// Returns the next update. If there is none, the task is woken when there is one, or when
-    /// [`WatchStream::history`] returns something.
+    /// Returns the next update. If there is none, the task is woken when an update arrives or
+    /// [`WatchStream::history`] has work to do.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<WatchUpdate> {
-        // The waker is set before anything else, so that no wake-up is lost.
+        // Register the waker first, so that no wakeup is lost.
         self.queue.lock().waker = Some(context.waker().clone());
         if self.is_progress_requested {
             self.is_progress_requested = !self.push_common_progress();
@@ -231,8 +231,8 @@ impl WatchStream {
         Poll::Ready(update)
     }
 
-    /// A reader for the watchers that are behind. `None` if there are none, if there are updates
-    /// that must be taken first, or while another reader exists.
+    /// Returns a reader for the watchers that are behind. Returns `None` if there are none, if
+    /// queued updates must be consumed first, or while another reader exists.
     pub fn history(&self) -> Option<HistoryReader> {
         let mut queued = self.queue.lock();
         if !queued.is_empty() || queued.behind.is_empty() || queued.is_reading {
@@ -249,7 +249,7 @@ impl Drop for WatchStream {
         while let Some((&id, _)) = self.watchers.first_key_value() {
             self.remove(id);
         }
-        // The queue must not keep the watchers, since they have the queue.
+        // Break the reference cycle between the queue and its watchers.
         self.queue.clear();
         let hub = &self.hub;
         hub.lock().waiting.remove(&self.queue.number);
@@ -257,27 +257,27 @@ impl Drop for WatchStream {
     }
 }
 
-/// Reads changes for the watchers of a stream that are behind. It may have to wait for a disk, so
-/// it must not run on a thread that serves connections.
+/// Reads changes for a stream's watchers that are behind. It may block on disk I/O, so it must not
+/// run on a thread that serves connections.
 pub struct HistoryReader {
     hub: Arc<WatchHub>,
     queue: Arc<Queue>,
 }
 
 impl HistoryReader {
-    /// Reads the next changes and gives them to the watchers. After the last ones, the watchers are
-    /// up to date.
+    /// Reads the next batch of changes and delivers it. After the last batch, the watchers are up
+    /// to date.
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
     pub fn run(self) -> Result<(), StorageError> {
-        self.read()?.give();
+        self.read()?.deliver();
         Ok(())
     }
 
-    /// Reads the next changes. The watchers get them by [`HistoryBatch::give`]. Until then, other
-    /// threads may commit changes, give them to the up-to-date watchers, and end watchers.
+    /// Reads the next batch of changes, to be delivered with [`HistoryBatch::deliver`]. Meanwhile
+    /// other threads may commit changes, deliver them to up-to-date watchers, and end watchers.
     ///
     /// # Errors
     ///
@@ -287,40 +287,42 @@ impl HistoryReader {
         let mut behind = self.end_compacted(&view);
         behind.sort_by_key(|watcher| watcher.next());
         let first = behind.first().map(|watcher| watcher.next());
-        let piece = match first.filter(|first| *first <= view.revision()) {
+        let batch = match first.filter(|first| *first <= view.revision()) {
             Some(first) => Some(self.read_from(first, &view, &mut behind)?),
             None => None,
         };
-        Ok(HistoryBatch { reader: self, behind, piece })
+        Ok(HistoryBatch { reader: self, behind, batch })
     }
 
-    /// Reads changes for the watchers that are behind. If there are too many events for them in a
-    /// single revision, only those that are most behind remain in the list.
+    /// Reads changes for the watchers that are behind. If a single revision has too many events for
+    /// them, only the watchers that are furthest behind remain in the list.
     fn read_from(
         &self,
         first: i64,
         view: &KvView,
         behind: &mut Vec<Arc<Watcher>>,
-    ) -> Result<Piece, StorageError> {
+    ) -> Result<EventBatch, StorageError> {
         let hub = &self.hub;
-        let is_short = hub.counts().queued_bytes > MAX_QUEUED_WATCH_BYTES;
+        let is_low_on_memory = hub.counts().queued_bytes > MAX_QUEUED_WATCH_BYTES;
         loop {
-            let limits = PieceLimits {
+            let limits = BatchLimits {
                 changes: hub.config().history_changes,
-                bytes: if is_short { SMALL_PIECE_BYTES } else { PIECE_BYTES },
+                bytes: if is_low_on_memory { SMALL_BATCH_BYTES } else { BATCH_BYTES },
                 revision_changes: u32::MAX,
                 // All events of a revision must be in one update.
                 revision_bytes: if behind.len() == 1 { usize::MAX } else { MAX_REVISION_BYTES },
             };
             let watchers = behind.iter().cloned().collect();
-            if let Some(piece) = Piece::read(view, &watchers, first, &limits, &BTreeMap::new())? {
-                return Ok(piece);
+            if let Some(batch) =
+                EventBatch::read(view, &watchers, first, &limits, &BTreeMap::new())?
+            {
+                return Ok(batch);
             }
             behind.truncate((behind.len() / 8).max(1));
         }
     }
 
-    /// Ends the watchers whose next changes are removed. Returns the others.
+    /// Ends the watchers whose next changes have been removed, and returns the rest.
     fn end_compacted(&self, view: &KvView) -> Vec<Arc<Watcher>> {
         let mut queued = self.queue.lock();
         let behind = queued.behind.values().cloned();
@@ -333,20 +335,20 @@ impl HistoryReader {
         behind
     }
 
-    /// Adds the events of a piece to the queue.
-    fn push(&self, piece: Piece, behind: &[Arc<Watcher>]) {
+    /// Queues the events of a batch.
+    fn push(&self, batch: EventBatch, behind: &[Arc<Watcher>]) {
         let mut queued = self.queue.lock();
-        for (watcher, events) in piece.events.into_values() {
-            // It may have ended in the meantime.
+        for (watcher, events) in batch.events.into_values() {
+            // The watcher may have ended in the meantime.
             if queued.is_behind(&watcher) {
                 let bytes = events.iter().map(Event::bytes).sum();
-                self.queue.push_events(&mut queued, &watcher, piece.through, events, bytes);
+                self.queue.push_events(&mut queued, &watcher, batch.through, events, bytes);
             }
         }
-        behind.iter().for_each(|watcher| watcher.advance(piece.through + 1));
+        behind.iter().for_each(|watcher| watcher.advance(batch.through + 1));
     }
 
-    /// Makes the hub serve those watchers again that have been given all changes.
+    /// Hands the watchers that have caught up back to the hub.
     fn rejoin(&self, behind: &[Arc<Watcher>]) {
         let hub = &self.hub;
         let mut up_to_date = hub.lock_to_add();
@@ -368,17 +370,17 @@ impl HistoryReader {
 /// Changes that a [`HistoryReader`] has read.
 pub struct HistoryBatch {
     reader: HistoryReader,
-    /// The watchers that were behind then.
+    /// The watchers that were behind when the batch was read.
     behind: Vec<Arc<Watcher>>,
     /// `None` if there were no changes for them.
-    piece: Option<Piece>,
+    batch: Option<EventBatch>,
 }
 
 impl HistoryBatch {
-    /// Gives the changes to the watchers. If there are no later ones, the watchers are up to date.
-    pub fn give(self) {
-        if let Some(piece) = self.piece {
-            self.reader.push(piece, &self.behind);
+    /// Delivers the changes. If there are no later ones, the watchers become up to date.
+    pub fn deliver(self) {
+        if let Some(batch) = self.batch {
+            self.reader.push(batch, &self.behind);
         }
         self.reader.rejoin(&self.behind);
     }

@@ -17,15 +17,15 @@ use crate::support::{Node, Rng, correct_lease_index, random};
 const SEQUENCES: u64 = 2500;
 
 #[test]
-fn sequences_get_the_responses_of_the_model() {
+fn sequences_match_the_model() {
     for seed in 0..SEQUENCES {
         run_sequence(seed, 40);
     }
 }
 
-/// Long sequences, so that there are many versions, and removals happen between commands.
+/// Long sequences build up many versions, and interleave removals with commands.
 #[test]
-fn long_sequences_get_the_responses_of_the_model() {
+fn long_sequences_match_the_model() {
     for seed in 0..10 {
         run_sequence(1_000_000 + seed, 1500);
     }
@@ -55,7 +55,7 @@ fn run_sequence(seed: u64, steps: u64) {
             node.finish_compaction();
         }
         if rng.one_in(20) {
-            node = node.restart().expect("it opens");
+            node = node.restart().expect("open store");
         }
         if rng.one_in(200) {
             node.remove_member(NodeId(1));
@@ -66,7 +66,7 @@ fn run_sequence(seed: u64, steps: u64) {
         assert_eq!(view.compact_revision(), model.compact_revision(), "{at}");
         let ids: Vec<i64> = model.leases().keys().copied().collect();
         let found: Vec<i64> =
-            view.leases().map(|lease| lease.expect("the disk works").id).collect();
+            view.leases().map(|lease| lease.expect("access in-memory store").id).collect();
         assert_eq!((found, view.lease_count()), (ids.clone(), ids.len() as u64), "{at}");
         for id in ids {
             assert_eq!(view.lease_keys(id).unwrap(), model.lease_keys(id), "{at}: lease {id}");
@@ -83,7 +83,7 @@ fn run_sequence(seed: u64, steps: u64) {
 }
 
 #[test]
-fn users_are_permitted_what_the_model_permits() {
+fn authorization_matches_the_model() {
     for seed in 0..200 {
         let (mut rng, mut node, mut model) = (Rng::new(seed), Node::new(), Model::default());
         let mut first = [
@@ -110,10 +110,10 @@ fn users_are_permitted_what_the_model_permits() {
                 "{at}: {operation:?}"
             );
             if rng.one_in(30) {
-                node = node.restart().expect("it opens");
+                node = node.restart().expect("open store");
             } else if rng.one_in(30) {
                 let mut other = Node::new();
-                node.send_snapshot(&mut other).expect("the disks work");
+                node.send_snapshot(&mut other).expect("send snapshot");
                 node = other;
             }
             let (view, range) = (node.view(), random::key_range(&mut rng));
@@ -133,7 +133,7 @@ fn rejected(error: ReadError) -> KvError {
 }
 
 #[test]
-fn duplicate_keys_are_found_as_by_a_naive_check() {
+fn duplicate_key_detection_matches_a_naive_check() {
     let mut rng = Rng::new(1);
     let mut duplicates = 0;
     for number in 0..50_000 {
@@ -242,8 +242,8 @@ fn hash_kv(model: &Model, revision: i64) -> Result<HashKv, KvError> {
     })
 }
 
-/// A protobuf message of small numbers and short texts. Each tag is one byte, each number and
-/// length one or two.
+/// Encodes a protobuf message of small numbers and short strings. Each tag takes one byte, and each
+/// number or length one or two.
 fn protobuf(kv: &KeyValue) -> Vec<u8> {
     let mut out = Vec::new();
     let number = |out: &mut Vec<u8>, number: i64| {

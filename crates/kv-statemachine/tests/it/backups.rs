@@ -1,4 +1,4 @@
-//! A store that is imported from a backup behaves like the one that the backup was taken of.
+//! A store restored from a backup behaves like the original.
 
 use std::io::Cursor;
 
@@ -18,10 +18,10 @@ fn restored(file: &[u8], revision_bump: u64) -> Node {
     let mut node = Node::new();
     let imported = import(Cursor::new(file), node.store.clone(), membership(), revision_bump);
     node.machine = imported.expect("the backup is valid").machine;
-    node.restart().expect("it opens")
+    node.restart().expect("open store")
 }
 
-/// Alarms are not in a backup, and the other commands name indexes of entries.
+/// Avoids alarms, which are not backed up, and commands that refer to log indexes.
 fn operation(rng: &mut Rng, revision: i64) -> Operation {
     match random::operation(rng, revision) {
         Operation::Alarm(_) | Operation::RenewLease { .. } | Operation::LeaseTime(_) => {
@@ -33,10 +33,10 @@ fn operation(rng: &mut Rng, revision: i64) -> Operation {
 }
 
 #[test]
-fn a_restored_store_answers_as_the_original_and_continues_equally() {
+fn a_restored_store_behaves_like_the_original() {
     for seed in 0..300 {
         let (mut rng, mut original) = (Rng::new(seed), Node::new());
-        // So the removal of compacted history is often unfinished.
+        // This often leaves the removal of compacted history unfinished.
         original.machine.set_removal_pace(1);
         let mut copy = restored(&export(&original.view()), 0);
         for step in 0..200 {

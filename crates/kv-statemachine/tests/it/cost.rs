@@ -47,7 +47,7 @@ fn reads_cost_about_as_many_rows_as_they_return() {
 
     let (response, cost) = cost_of(&node, &RangeRequest::of(KeyRange::single("k00007")));
     assert_eq!(response.kvs[0].version, 50);
-    assert_eq!(cost, 1, "one key is one look-up");
+    assert_eq!(cost, 1, "one key is one lookup");
     let (response, cost) = cost_of(&node, &RangeRequest::of(KeyRange::single("k00999-7")));
     assert_eq!(response.count, 0);
     assert!(cost <= 1, "a key that was deleted took {cost} rows");
@@ -85,14 +85,14 @@ fn counts_do_not_read_all_keys_or_the_history() {
         assert_eq!(response.count, expected, "{range:?}");
         assert!(cost <= 2 * 256, "counting {expected} keys took {cost} rows");
     }
-    // For the previous revision, the changes since then are read too.
+    // Counting at the previous revision also reads the changes since then.
     let earlier =
         RangeRequest { revision: node.view().revision() - 1, ..count(KeyRange::prefix("k")) };
     let (response, cost) = cost_of(&node, &earlier);
     assert_eq!(response.count, 20_001);
     assert!(cost <= 2 * 256 + 1, "counting at the revision before took {cost} rows");
 
-    // If more keys changed since than the range contains, the old keys are counted.
+    // If more keys have changed than the range contains, the old keys are counted directly.
     let range = KeyRange::prefix("k1");
     node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
     let few = count(KeyRange::between("k05000", "k05100"));
@@ -129,14 +129,14 @@ fn a_deletion_reads_its_keys_once() {
     assert!(cost <= 10_010, "deleting 10,000 keys took {cost} rows");
 }
 
-/// Small reads run directly on a thread that serves other clients too. So they must read little,
-/// even if a small request would read much.
+/// Small reads run inline on a thread that also serves other clients, so they must stay cheap even
+/// when a short request asks for a lot.
 #[test]
 fn small_reads_read_little() {
     let node = node_with_history();
     let view = node.view();
     let latest = view.revision();
-    let mut answered = 0;
+    let mut served = 0;
     for range in
         [KeyRange::prefix("k"), KeyRange::between("k00100", "k00101"), KeyRange::single("k00007")]
     {
@@ -158,31 +158,35 @@ fn small_reads_read_little() {
                         ..RangeRequest::of(range.clone())
                     };
                     let before = node.store.reads();
-                    let answer = view.range_if_small(&request).expect("the disk works");
+                    let response = view.range_if_small(&request).expect("access in-memory store");
                     let cost = node.store.reads() - before;
                     assert!(cost <= 65 + 2 * 256, "{cost} rows for {request:?}");
-                    if let Some(answer) = answer {
-                        assert_eq!(answer, view.range(&request).expect("the disk works"));
-                        answered += 1;
+                    if let Some(response) = response {
+                        assert_eq!(response, view.range(&request).expect("access in-memory store"));
+                        served += 1;
                     }
                 }
             }
         }
     }
-    assert!(answered >= 100, "only {answered} requests were answered");
+    assert!(served >= 100, "only {served} requests were served");
 
     let mut node = Node::new();
     node.run_all(
         (0..64).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), vec![7; 1 << 19]))),
     );
     let few = RangeRequest { limit: 64, ..RangeRequest::of(KeyRange::prefix("k")) };
-    assert_eq!(node.view().range_if_small(&few).expect("the disk works"), None, "large values");
+    assert_eq!(
+        node.view().range_if_small(&few).expect("access in-memory store"),
+        None,
+        "large values"
+    );
     for (form, request) in [
         ("counted", RangeRequest { count_only: true, ..few.clone() }),
         ("the first", RangeRequest { limit: 1, ..few }),
     ] {
-        let answer = node.view().range_if_small(&request).expect("the disk works");
-        assert_eq!(answer.map(|answer| answer.count), Some(64), "{form}: others are large");
+        let response = node.view().range_if_small(&request).expect("access in-memory store");
+        assert_eq!(response.map(|response| response.count), Some(64), "{form}: others are large");
     }
 }
 
@@ -201,7 +205,7 @@ fn counting_at_an_old_revision_reads_no_values() {
         success: vec![RequestOp::Range(count), RequestOp::Put(PutRequest::of("x", "1"))],
         ..TxnRequest::default()
     };
-    let cost = node.view().measure(&Operation::Txn(txn)).expect("it is allowed");
+    let cost = node.view().measure(&Operation::Txn(txn)).expect("measure transaction");
     assert!(!cost.is_response_large, "{cost:?}");
 }
 

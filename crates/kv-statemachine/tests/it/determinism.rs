@@ -1,4 +1,4 @@
-//! Replicas with the same log are equal.
+//! Replicas that apply the same log are identical.
 
 use bytes::Bytes;
 use kv_statemachine::KvView;
@@ -7,9 +7,9 @@ use raft_storage::StateMachine;
 
 use crate::support::{Node, Rng, correct_lease_index, membership, random};
 
-/// One replica applies single entries. The other one applies batches of random lengths, with
+/// One replica applies entries one at a time. The other applies batches of random length, with
 /// removals and restarts in between, and is sometimes replaced by a replica that installs its
-/// snapshot. Both return the same replies and have the same hash at the end.
+/// snapshot. Both must return the same replies and end with the same hash.
 #[test]
 fn batches_restarts_and_snapshots_make_no_difference() {
     for seed in 0..150 {
@@ -69,7 +69,7 @@ fn batches_restarts_and_snapshots_make_no_difference() {
     }
 }
 
-/// Data for a response are read only if a client waits, and that does not affect the state.
+/// Response data is read only if a client is waiting, which must not affect the state.
 #[test]
 fn the_state_does_not_depend_on_waiting_clients() {
     for seed in 0..50 {
@@ -138,7 +138,7 @@ fn every_part_of_the_state_changes_the_hash() {
         .map(|log| {
             let mut node = Node::new();
             log.into_iter().for_each(|operation| {
-                node.run(operation).outcome.expect("it is done");
+                node.run(operation).outcome.expect("apply command");
             });
             node.view().state_hash().unwrap()
         })
@@ -149,7 +149,7 @@ fn every_part_of_the_state_changes_the_hash() {
     assert_eq!(hashes.len(), all, "two different states have one hash");
 }
 
-/// A crash loses what was not flushed, position and data together. Replaying the log restores it.
+/// A crash loses unflushed data and its position together. Replaying the log restores both.
 #[test]
 fn a_crash_and_the_log_give_the_same_state() {
     for seed in 0..100 {
@@ -181,7 +181,7 @@ fn a_crash_and_the_log_give_the_same_state() {
 
 /// Commands, no-ops and memberships.
 fn random_log(rng: &mut Rng, length: u64) -> Vec<Entry> {
-    // This replica applies the entries too, so that later entries can name existing leases.
+    // This replica applies the entries too, so that later entries can refer to existing leases.
     let mut replica = Node::new();
     let mut log: Vec<Entry> = Vec::new();
     for index in 1..=length {

@@ -210,14 +210,14 @@ fn a_state_in_another_format_is_rejected() {
         let other = Bytes::copy_from_slice(&format.to_be_bytes());
         let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"format"), other);
         node.store.commit(vec![row]).unwrap();
-        let error = node.restart().err().expect("it is rejected").to_string();
+        let error = node.restart().err().expect("open must fail").to_string();
         assert!(error.contains(&format!("format {format}")), "{error}");
         assert!(error.contains("run the version that wrote it"), "{error}");
     }
 }
 
 #[test]
-fn the_error_for_a_corrupt_row_names_its_space() {
+fn the_error_for_a_corrupt_row_names_its_keyspace() {
     let mut node = Node::new();
     node.run(Operation::Put(PutRequest::of("k", "v")));
     let row = Mutation::Put(Keyspace(1), Bytes::from_static(b"k"), Bytes::from_static(b"\x80"));
@@ -242,7 +242,7 @@ fn a_transaction_that_writes_is_not_read_only() {
 fn a_lost_version_changes_the_hash() {
     let mut node = Node::new();
     node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::of(key, "v"))));
-    let hash = |node: &Node| node.view().hash_kv(0, &|| false).expect("the rest is read").hash;
+    let hash = |node: &Node| node.view().hash_kv(0, &|| false).expect("compute hash").hash;
     let whole = hash(&node);
     node.store.commit(vec![Mutation::Delete(Keyspace(1), Bytes::from_static(b"b"))]).unwrap();
     assert_ne!(hash(&node.restart().unwrap()), whole);
@@ -256,7 +256,7 @@ fn a_hash_can_be_cancelled() {
     assert!(matches!(hash, Err(ReadError::Cancelled)), "{hash:?}");
 }
 
-/// A negative revision includes no versions, as in etcd. What was current there may be compacted.
+/// As in etcd, a negative revision includes no versions. History before it may be compacted.
 #[test]
 fn a_hash_at_a_negative_revision_reads_no_history() {
     let mut node = Node::new();
@@ -264,6 +264,6 @@ fn a_hash_at_a_negative_revision_reads_no_history() {
     node.run(Operation::Compact(CompactRequest { revision: 3 }));
     node.finish_compaction();
     node.run_all((0..70).map(|_| Operation::Put(PutRequest::of("a", "1"))));
-    let hash = node.view().hash_kv(-1, &|| false).expect("nothing is read");
+    let hash = node.view().hash_kv(-1, &|| false).expect("compute hash");
     assert_eq!((hash.hash, hash.hash_revision), (crc32c::crc32c(b"key"), -1));
 }

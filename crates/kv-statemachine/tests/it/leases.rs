@@ -1,9 +1,9 @@
-//! The time of leases, as the leader measures it, and the limit of their keys. A lease with a TTL
-//! above 60 s is long: it is renewed through the log, and measured by the replicated clock too.
+//! Lease deadlines on the leader, and the limit on a lease's keys. A lease with a TTL above 60 s is
+//! long: it is renewed through the log and also measured by the replicated clock.
 
 use std::time::Duration;
 
-use kv_statemachine::background::leases::{LeaseAnswer, LeaseKeeper, LeaseTiming};
+use kv_statemachine::background::leases::{LeaseKeeper, LeaseResponse, LeaseTiming};
 use kv_statemachine::limits::MAX_LEASE_BYTES;
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, GrantLeaseRequest, KvError,
@@ -31,7 +31,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// The first leader, which began at time 0.
+    /// The first leader, elected at time 0.
     fn new() -> Leader {
         let keeper = LeaseKeeper::new(LeaseTiming::new(ELECTION_TIMEOUT));
         let mut leader = Leader { node: Node::new(), keeper, term: Term(0) };
@@ -39,7 +39,7 @@ impl Leader {
         leader
     }
 
-    /// Another node leads from now on.
+    /// Elects a new leader.
     fn elect(&mut self, now: Time) {
         self.term = self.term.next();
         self.keeper = LeaseKeeper::new(LeaseTiming::new(ELECTION_TIMEOUT));
@@ -51,7 +51,7 @@ impl Leader {
 
     fn apply(&mut self, entry: Entry) {
         let entry = Entry { term: self.term, ..entry };
-        self.node.apply(&[entry]).expect("the disk works");
+        self.node.apply(&[entry]).expect("access in-memory store");
     }
 
     fn write(&mut self, operation: Operation) {
@@ -62,7 +62,8 @@ impl Leader {
     /// The events to propose now.
     fn due(&mut self, now: Time) -> Vec<LeaseTimeEvent> {
         let view = self.node.view();
-        let proposed = self.keeper.run(now, &view, Some(self.term)).expect("the disk works");
+        let proposed =
+            self.keeper.run(now, &view, Some(self.term)).expect("access in-memory store");
         let event = |operation| match operation {
             Operation::LeaseTime(LeaseTimeRequest { term, event }) if term == self.term => event,
             other => panic!("{other:?}"),
@@ -77,25 +78,27 @@ impl Leader {
         }
     }
 
-    fn renew(&mut self, arrived: Time, now: Time, lease: i64) -> LeaseAnswer {
+    fn renew(&mut self, arrived: Time, now: Time, lease: i64) -> LeaseResponse {
         let leads = Some(self.term);
-        let call = LeaseKeeper::begin(arrived, leads).expect("it leads");
-        self.keeper.renew(now, &self.node.view(), leads, call, lease).expect("the disk works")
+        let call = LeaseKeeper::begin(arrived, leads).expect("node is the leader");
+        self.keeper
+            .renew(now, &self.node.view(), leads, call, lease)
+            .expect("access in-memory store")
     }
 
     fn remaining(&mut self, now: Time, lease: i64) -> Duration {
         let leads = Some(self.term);
-        let call = LeaseKeeper::begin(now, leads).expect("it leads");
+        let call = LeaseKeeper::begin(now, leads).expect("node is the leader");
         let view = self.node.view();
-        let answer = self.keeper.time_to_live(now, &view, leads, call, lease);
-        match answer.expect("the disk works") {
-            LeaseAnswer::Remaining { remaining, .. } => remaining,
+        let response = self.keeper.time_to_live(now, &view, leads, call, lease);
+        match response.expect("access in-memory store") {
+            LeaseResponse::Remaining { remaining, .. } => remaining,
             other => panic!("{other:?}"),
         }
     }
 
     fn has(&self, lease: i64) -> bool {
-        self.node.view().lease(lease).expect("the disk works").is_some()
+        self.node.view().lease(lease).expect("access in-memory store").is_some()
     }
 }
 
@@ -108,7 +111,7 @@ fn leases_expire_in_the_order_of_their_deadlines() {
     assert_eq!(leader.remaining(at(1100), 2), Duration::from_secs(4));
     leader.run(at(5099));
     assert!(leader.has(2));
-    assert!(leader.keeper.pause(at(5099)) <= Duration::from_millis(1));
+    assert!(leader.keeper.next_run_in(at(5099)) <= Duration::from_millis(1));
     leader.run(at(5100));
     assert!(!leader.has(2) && leader.has(1));
     leader.run(at(9100));
@@ -116,33 +119,33 @@ fn leases_expire_in_the_order_of_their_deadlines() {
 }
 
 #[test]
-fn a_renewal_begins_the_ttl_again() {
+fn a_renewal_restarts_the_ttl() {
     let mut leader = Leader::new();
     leader.write(grant(1, 5));
     leader.run(at(0));
-    let answer = leader.renew(at(3000), at(3500), 1);
-    let LeaseAnswer::Remaining { remaining, .. } = answer else { panic!("{answer:?}") };
+    let response = leader.renew(at(3000), at(3500), 1);
+    let LeaseResponse::Remaining { remaining, .. } = response else { panic!("{response:?}") };
     assert_eq!(remaining, Duration::from_secs(5));
     leader.run(at(8499));
     assert!(leader.has(1));
     leader.run(at(8500));
     assert!(!leader.has(1));
-    assert_eq!(leader.renew(at(8500), at(8500), 1), LeaseAnswer::NotFound);
+    assert_eq!(leader.renew(at(8500), at(8500), 1), LeaseResponse::NotFound);
 }
 
-/// A later leader gives the lease an election timeout more than its TTL. So an answer that comes
-/// later than that would promise too much.
+/// A later leader gives the lease its TTL plus one election timeout, so a response that takes
+/// longer than that timeout would promise too much.
 #[test]
-fn a_renewal_is_answered_in_time_or_not_at_all() {
+fn a_renewal_is_confirmed_in_time_or_not_at_all() {
     let mut leader = Leader::new();
     leader.write(grant(1, 5));
     leader.run(at(0));
-    assert_eq!(leader.renew(at(1000), at(2001), 1), LeaseAnswer::Retry);
-    let call = LeaseKeeper::begin(at(1000), Some(Term(1))).expect("it leads");
+    assert_eq!(leader.renew(at(1000), at(2001), 1), LeaseResponse::Retry);
+    let call = LeaseKeeper::begin(at(1000), Some(Term(1))).expect("node is the leader");
     for leads in [None, Some(Term(2))] {
         let view = leader.node.view();
-        let answer = leader.keeper.renew(at(1000), &view, leads, call, 1);
-        assert_eq!(answer.expect("the disk works"), LeaseAnswer::Retry, "{leads:?}");
+        let response = leader.keeper.renew(at(1000), &view, leads, call, 1);
+        assert_eq!(response.expect("access in-memory store"), LeaseResponse::Retry, "{leads:?}");
     }
     assert_eq!(LeaseKeeper::begin(at(1000), None), None);
     leader.run(at(5000));
@@ -156,17 +159,17 @@ fn a_lease_is_not_renewed_after_its_expiry_is_proposed() {
     leader.run(at(0));
     let due = leader.due(at(5000));
     assert_eq!(due.len(), 1);
-    assert_eq!(leader.renew(at(5001), at(5002), 1), LeaseAnswer::Retry);
-    assert_eq!(leader.due(at(5999)), [], "it is proposed once");
+    assert_eq!(leader.renew(at(5001), at(5002), 1), LeaseResponse::Retry);
+    assert_eq!(leader.due(at(5999)), [], "the expiry is proposed once");
     assert_eq!(leader.due(at(6000)), due, "the proposal may be lost");
-    let [event] = due.try_into().expect("there is one");
+    let [event] = due.try_into().expect("exactly one expiry");
     leader.write(Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event }));
-    assert_eq!(leader.renew(at(6001), at(6002), 1), LeaseAnswer::NotFound);
+    assert_eq!(leader.renew(at(6001), at(6002), 1), LeaseResponse::NotFound);
 }
 
-/// Otherwise the renewal would wait until the data are repaired.
+/// Otherwise the renewal would block until the data is repaired.
 #[test]
-fn a_lease_that_cannot_end_because_data_are_damaged_is_renewed() {
+fn a_lease_that_cannot_end_during_a_corrupt_alarm_is_renewed() {
     let alarm = |action| {
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member: NodeId(1) };
         Operation::Alarm(AlarmRequest { action, alarm, source: AlarmSource::Operator })
@@ -177,9 +180,9 @@ fn a_lease_that_cannot_end_because_data_are_damaged_is_renewed() {
     leader.run(at(0));
     leader.write(alarm(AlarmAction::Raise));
     assert_eq!(leader.due(at(6000)), []);
-    assert!(leader.keeper.pause(at(6000)) > Duration::ZERO);
-    let answer = leader.renew(at(6500), at(6500), 1);
-    assert!(matches!(answer, LeaseAnswer::Remaining { .. }), "{answer:?}");
+    assert!(leader.keeper.next_run_in(at(6000)) > Duration::ZERO);
+    let response = leader.renew(at(6500), at(6500), 1);
+    assert!(matches!(response, LeaseResponse::Remaining { .. }), "{response:?}");
     leader.write(alarm(AlarmAction::Clear));
     leader.run(at(7000));
     assert!(leader.has(1) && !leader.has(2));
@@ -187,7 +190,7 @@ fn a_lease_that_cannot_end_because_data_are_damaged_is_renewed() {
     assert!(!leader.has(1));
 }
 
-/// The keeper may have seen a newer state than a renewal that waited for it.
+/// The keeper may have seen a newer view than a renewal that was waiting for it.
 #[test]
 fn an_older_state_is_rejected() {
     let mut leader = Leader::new();
@@ -197,10 +200,11 @@ fn an_older_state_is_rejected() {
     leader.write(grant(1, 50));
     leader.run(at(0));
     let leads = Some(Term(1));
-    let call = LeaseKeeper::begin(at(0), leads).expect("it leads");
-    let answer = leader.keeper.renew(at(0), &old, leads, call, 1).expect("the disk works");
-    assert_eq!(answer, LeaseAnswer::Retry);
-    assert_eq!(leader.keeper.run(at(5000), &old, leads).expect("the disk works"), []);
+    let call = LeaseKeeper::begin(at(0), leads).expect("node is the leader");
+    let response =
+        leader.keeper.renew(at(0), &old, leads, call, 1).expect("access in-memory store");
+    assert_eq!(response, LeaseResponse::Retry);
+    assert_eq!(leader.keeper.run(at(5000), &old, leads).expect("access in-memory store"), []);
     leader.run(at(49_999));
     assert!(leader.has(1));
     leader.run(at(50_000));
@@ -223,7 +227,7 @@ fn a_new_leader_gives_each_lease_its_ttl_and_an_election_timeout() {
 
 /// The lease is not renewed, and the leader changes every 30 seconds.
 #[test]
-fn changes_of_the_leader_do_not_keep_a_long_lease() {
+fn leader_changes_do_not_keep_a_long_lease_alive() {
     for ttl_seconds in [61, 300, 3600] {
         let mut leader = Leader::new();
         // The lease is granted right before a tick, which makes it look older than it is.
@@ -248,17 +252,17 @@ fn changes_of_the_leader_do_not_keep_a_long_lease() {
 }
 
 #[test]
-fn a_long_lease_is_renewed_by_the_log() {
+fn a_long_lease_is_renewed_through_the_log() {
     let mut leader = Leader::new();
     leader.write(grant(1, 100));
     leader.run(at(0));
-    let answer = leader.renew(at(90_000), at(90_000), 1);
-    let LeaseAnswer::Propose(lease) = answer else { panic!("{answer:?}") };
+    let response = leader.renew(at(90_000), at(90_000), 1);
+    let LeaseResponse::Propose(lease) = response else { panic!("{response:?}") };
     // A long lease lasts an election timeout longer than its TTL.
     leader.run(at(100_999));
     let expired = leader.due(at(101_000));
     leader.write(Operation::RenewLease { lease: 1, granted_at: lease.granted_at });
-    let [event] = expired.try_into().expect("it has expired");
+    let [event] = expired.try_into().expect("exactly one expiry");
     leader.write(Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event }));
     assert!(leader.has(1), "the renewal was first");
     leader.run(at(102_000));
@@ -269,7 +273,7 @@ fn a_long_lease_is_renewed_by_the_log() {
 }
 
 #[test]
-fn the_clock_stands_still_without_long_leases() {
+fn the_clock_stops_without_long_leases() {
     let mut leader = Leader::new();
     leader.write(grant(1, 60));
     leader.run(at(0));
@@ -298,12 +302,12 @@ fn leases_that_are_not_due_cost_nothing() {
     assert_eq!(leader.node.view().lease_count(), LEASES as u64 + 1);
 }
 
-/// The end of a lease deletes all its keys in one revision, so they must not be too many.
+/// All keys of a lease are deleted in one revision, so their total size is limited.
 #[test]
 fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
     const MIB: usize = 1 << 20;
     let mut node = Node::new();
-    node.run(grant(1, 60)).outcome.expect("it is granted");
+    node.run(grant(1, 60)).outcome.expect("grant lease");
     let put = |n: usize, bytes: usize| PutRequest {
         lease: 1,
         ..PutRequest::of(format!("k{n:03}"), vec![7; bytes])
@@ -315,11 +319,11 @@ fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
     assert_eq!(node.run(Operation::Put(put(max_keys, 2 * MIB))).outcome, rejected);
     let two = [max_keys, max_keys + 1].map(|n| RequestOp::Put(put(n, MIB))).to_vec();
     let txn = TxnRequest { success: two, ..TxnRequest::default() };
-    assert_eq!(node.run(Operation::Txn(txn)).outcome, rejected, "its puts count together");
+    assert_eq!(node.run(Operation::Txn(txn)).outcome, rejected, "a transaction's puts add up");
     let keep = PutRequest { ignore_lease: true, lease: 0, ..put(0, 3 * MIB) };
     assert_eq!(node.run(Operation::Put(keep)).outcome, rejected);
-    assert!(node.run(Operation::Put(put(0, MIB))).outcome.is_ok(), "it only replaces");
-    assert!(node.run(Operation::Put(put(1, 1))).outcome.is_ok(), "it makes room");
+    assert!(node.run(Operation::Put(put(0, MIB))).outcome.is_ok(), "same size as the old value");
+    assert!(node.run(Operation::Put(put(1, 1))).outcome.is_ok(), "smaller than the old value");
     let revision = node.view().revision() + 1;
     let outcome = node.run(Operation::RevokeLease { lease: 1 }).outcome.map(|it| it.revision());
     assert_eq!(outcome, Ok(Some(revision)));

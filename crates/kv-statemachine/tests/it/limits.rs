@@ -1,5 +1,5 @@
-//! Small commands that would do too much are rejected in every form, and change nothing. What is
-//! allowed needs little memory.
+//! Small commands that would do too much work are rejected in every form, and change nothing.
+//! Allowed commands need little memory.
 
 use allocation_counter::measure;
 use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
@@ -15,11 +15,11 @@ use crate::support::Node;
 
 const MIB: usize = 1 << 20;
 
-/// This many keys of 1 MiB are more than one command may touch, including the few keys that are not
-/// counted.
+/// This many 1 MiB keys exceed what one command may touch, even allowing for the keys in the
+/// uncounted first steps.
 const TOO_MANY: usize = MAX_TOUCHED_BYTES as usize / MIB + 12;
 
-/// etcd's limit for the steps of a transaction.
+/// etcd's limit on the number of steps in a transaction.
 const MAX_OPS: u64 = 128;
 
 fn key(n: usize) -> String {
@@ -45,7 +45,7 @@ fn nested(steps: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
     };
     let txn =
         TxnRequest { success: steps.chunks(60).map(inner).collect(), ..TxnRequest::default() };
-    assert_eq!(check_txn(&txn, MAX_OPS), Ok(()), "clients may send it");
+    assert_eq!(check_txn(&txn, MAX_OPS), Ok(()), "the transaction is valid");
     txn
 }
 
@@ -85,7 +85,7 @@ fn commands_that_touch_too_much_are_rejected() {
             Operation::Txn(each(&|key| RequestOp::Put(PutRequest::of(key, "")))),
         ),
         (
-            "values written again",
+            "values rewritten",
             Operation::Txn(each(&|key| {
                 RequestOp::Put(PutRequest { ignore_value: true, ..PutRequest::of(key, "") })
             })),
@@ -103,7 +103,7 @@ fn commands_that_touch_too_much_are_rejected() {
         ),
         ("ranges compared", Operation::Txn(compared_in_two_places)),
     ];
-    let before = node.view().state_hash().expect("the disk works");
+    let before = node.view().state_hash().expect("access in-memory store");
     for (form, operation) in forms {
         let expected = match operation {
             Operation::DeleteRange(_) => KvError::DeletionTooLarge,
@@ -119,11 +119,11 @@ fn commands_that_touch_too_much_are_rejected() {
         let memory = measure(|| rejection = node.run(operation).outcome.err());
         assert_eq!(rejection, Some(expected), "{form}");
         assert!(memory.bytes_max < 8 * MIB as u64, "{form}: {} bytes", memory.bytes_max);
-        assert_eq!(node.view().state_hash().expect("the disk works"), before, "{form}");
+        assert_eq!(node.view().state_hash().expect("access in-memory store"), before, "{form}");
     }
     for (from, to) in [(0, 130), (130, TOO_MANY)] {
         let portion = Operation::Txn(nested([delete_part(from, to)]));
-        assert!(node.run(portion).outcome.is_ok(), "smaller portions are allowed");
+        assert!(node.run(portion).outcome.is_ok(), "smaller ranges are allowed");
     }
     assert_eq!(node.view().key_count(), 0);
 }
@@ -136,7 +136,7 @@ fn an_ordinary_cleanup_is_one_deletion() {
     }
 }
 
-/// Small keys need more memory than their size. That counts too.
+/// Small keys need more memory than their size, and are charged for it.
 #[test]
 fn a_deletion_needs_at_most_three_times_the_counted_memory() {
     const KEYS: usize = 50_000;
@@ -165,7 +165,8 @@ fn ranges_are_read_only_where_a_client_waits() {
     for is_awaited in [false, true] {
         let before = node.store.reads();
         let entry = node.entry(read_and_write(20));
-        let mut replies = node.apply_for(&[entry], &|_| is_awaited).expect("the disk works");
+        let mut replies =
+            node.apply_for(&[entry], &|_| is_awaited).expect("access in-memory store");
         let reads = node.store.reads() - before;
         let reply = replies.remove(0).expect("a command has a reply");
         let Ok(Response::Txn(done)) = reply.outcome else { panic!("{reply:?}") };
@@ -179,8 +180,8 @@ fn ranges_are_read_only_where_a_client_waits() {
     }
 }
 
-/// A write is applied even if its response is too large. If that is known before the proposal, it
-/// is rejected.
+/// A write is applied even if its response is too large, but is rejected if that is known before it
+/// is proposed.
 #[test]
 fn a_response_that_is_too_large_has_only_the_revision() {
     let mut node = Node::new();
@@ -191,7 +192,7 @@ fn a_response_that_is_too_large_has_only_the_revision() {
         measured.map(|measured| measured.is_response_large).map_err(|error| error.to_string())
     };
     let (fits, does_not) = (read_and_write(3), read_and_write(4));
-    assert_eq!(check(&node, &fits), Ok(true), "it reads much");
+    assert_eq!(check(&node, &fits), Ok(true), "the response is large");
     assert_eq!(check(&node, &does_not), Err(KvError::TooLarge.to_string()));
 
     let before = node.view().revision();
@@ -199,7 +200,7 @@ fn a_response_that_is_too_large_has_only_the_revision() {
     let outcome = node.run(does_not).outcome;
     assert_eq!(outcome, Ok(Response::TooLarge { revision: before + 2 }));
     let written = node.view().range(&RangeRequest::of(KeyRange::single("written")));
-    assert_eq!(written.expect("the disk works").kvs[0].mod_revision, before + 2);
+    assert_eq!(written.expect("access in-memory store").kvs[0].mod_revision, before + 2);
 }
 
 /// All keys that a range reads count, whether they are in the response or not.
@@ -247,8 +248,7 @@ fn previous_values_count_for_the_response_limit() {
     }
 }
 
-/// A store must skip every deleted key, so the number of scans is limited even if they find
-/// nothing.
+/// A scan must skip every tombstone, so the number of scans is limited even if they find nothing.
 #[test]
 fn scans_that_find_nothing_are_counted() {
     let mut node = Node::new();
@@ -265,7 +265,7 @@ fn scans_that_find_nothing_are_counted() {
     };
     let inner = RequestOp::Txn(compare(120));
     let txn = TxnRequest { success: vec![inner; 5], ..TxnRequest::default() };
-    assert_eq!(check_txn(&txn, MAX_OPS), Ok(()), "clients may send it");
+    assert_eq!(check_txn(&txn, MAX_OPS), Ok(()), "the transaction is valid");
     assert_eq!(node.run(Operation::Txn(txn)).outcome, Err(KvError::TooLarge));
     let most = Operation::Txn(compare(MAX_OPS as usize));
     assert!(node.run(most).outcome.is_ok(), "one list is never too long");
@@ -300,7 +300,7 @@ fn deletion(range: KeyRange, prev_kv: bool) -> DeleteRangeRequest {
 }
 
 #[test]
-fn only_writes_that_may_cost_much_are_measured() {
+fn only_potentially_expensive_writes_are_measured() {
     let mut node = Node::new();
     // These are 100,000 keys, which count as about 25 MB.
     node.run_all((0..100_000).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
@@ -320,14 +320,14 @@ fn only_writes_that_may_cost_much_are_measured() {
         ("few keys returned", Operation::DeleteRange(deletion(few, true)), true),
         ("a range read", txn(vec![RequestOp::Put(put()), get(all)], vec![]), true),
         ("two keys returned", txn(vec![previous, get(key())], vec![]), true),
-        ("a value written again", Operation::Put(keep.clone()), true),
+        ("a value rewritten", Operation::Put(keep.clone()), true),
         ("the same in a transaction", txn(vec![RequestOp::Put(keep)], vec![]), true),
     ] {
         assert_eq!(node.machine.reader().must_measure(&operation), expected, "{form}");
     }
 }
 
-/// The costlier branch counts, since another branch may run when the command is applied.
+/// The more expensive branch counts, because the other may run when the command is applied.
 #[test]
 fn rewritten_values_are_measured() {
     let mut node = Node::new();
@@ -336,19 +336,19 @@ fn rewritten_values_are_measured() {
     );
     let keep = |n: u64| PutRequest { ignore_value: true, ..PutRequest::of(format!("k{n}"), "") };
     let steps = |count| (0..count).map(|n| RequestOp::Put(keep(n))).collect();
-    let rewritten = |operation| node.view().measure(&operation).expect("it may be done");
+    let rewritten = |operation| node.view().measure(&operation).expect("measure write");
     let of = |mib: u64| WriteCost { rewritten_bytes: mib << 20, is_response_large: false };
     assert_eq!(rewritten(Operation::Put(keep(1))), of(1));
     assert_eq!(rewritten(txn(steps(3), steps(40))), of(40));
     assert_eq!(
         rewritten(txn(steps(40), steps(3))),
         of(40),
-        "the costlier branch counts, whichever runs"
+        "the more expensive branch counts, whichever runs"
     );
     assert_eq!(
         rewritten(txn(steps(100), steps(3))),
         of(64),
-        "no more than the limit is ever written again"
+        "no more than the limit is ever rewritten"
     );
 }
 
@@ -370,14 +370,14 @@ fn a_batch_that_writes_much_more_than_its_size_is_committed_in_parts() {
         })
         .collect();
     let mut replies = 0;
-    let memory = measure(|| replies = node.apply(&entries).expect("the disk works").len());
+    let memory = measure(|| replies = node.apply(&entries).expect("access in-memory store").len());
     assert_eq!((replies, node.view().revision()), (300, 302));
     let kept = memory.bytes_current as usize;
     let at_once = (memory.bytes_max as usize).saturating_sub(kept);
     assert!(at_once < 160 * MIB, "{} MiB at once", at_once / MIB);
 }
 
-/// Keys, counts and rows must not keep the buffer of a whole command.
+/// Keys, counts and rows must not pin the buffer of a whole command.
 #[test]
 fn applied_commands_do_not_stay_in_memory() {
     let mut node = Node::new();
@@ -385,7 +385,7 @@ fn applied_commands_do_not_stay_in_memory() {
     for n in 0..2000 {
         let entry = node.entry(Operation::Put(PutRequest::of(format!("k{n:04}"), vec![7; 500])));
         commands.push(entry.payload.clone());
-        node.apply(&[entry]).expect("the disk works");
+        node.apply(&[entry]).expect("access in-memory store");
     }
     let held = commands.iter().filter(|command| !command.is_unique()).count();
     assert_eq!(held, 0, "of {} commands", commands.len());
@@ -393,7 +393,7 @@ fn applied_commands_do_not_stay_in_memory() {
 
 /// The removal of compacted history is limited in bytes, since keys may be as long as requests.
 #[test]
-fn long_keys_are_removed_in_pieces() {
+fn long_keys_are_removed_in_bounded_steps() {
     let mut node = Node::new();
     let long = |n: u32| [n.to_string().as_bytes(), &vec![b'k'; MIB]].concat();
     for _ in 0..2 {
@@ -405,7 +405,8 @@ fn long_keys_are_removed_in_pieces() {
     assert!(!node.view().is_compaction_finished(), "the first step must not remove everything");
     let mut most = first.bytes_max;
     while !node.view().is_compaction_finished() {
-        most = most.max(measure(|| _ = node.machine.idle().expect("the disk works")).bytes_max);
+        most = most
+            .max(measure(|| _ = node.machine.idle().expect("access in-memory store")).bytes_max);
     }
     assert!(most < 64 * MIB as u64, "{} MiB at once", most / MIB as u64);
 }

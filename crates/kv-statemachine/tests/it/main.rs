@@ -1,5 +1,5 @@
-//! Tests of the store through its public API: against a naive model, for determinism, with scripts,
-//! for its errors and for its costs.
+//! Tests of the store through its public API: against a reference model, for determinism, with
+//! golden scripts, and for errors and costs.
 
 mod against_model;
 mod backups;

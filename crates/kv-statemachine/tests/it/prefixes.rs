@@ -13,7 +13,7 @@ fn usage(prefix: &'static str, keys: u64, amount: u64) -> PrefixUsage {
 
 fn put(node: &mut Node, key: &str, value: impl Into<Bytes>) {
     let put = PutRequest::of(key.to_owned(), value);
-    node.run(Operation::Put(put)).outcome.expect("it is done");
+    node.run(Operation::Put(put)).outcome.expect("apply command");
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn the_newest_changes_are_counted() {
 }
 
 #[test]
-fn the_space_is_counted_in_pieces() {
+fn space_is_counted_in_chunks() {
     let mut node = Node::new();
     let value = Bytes::from(vec![7; 1 << 20]);
     for number in 0..20 {
@@ -46,16 +46,16 @@ fn the_space_is_counted_in_pieces() {
         put(&mut node, &format!("b/{number:02}"), "v");
     }
     put(&mut node, "a/00", value.clone());
-    let (mut counter, mut next, mut pieces) = (PrefixCounter::default(), Some(Bytes::new()), 0);
+    let (mut counter, mut next, mut chunks) = (PrefixCounter::default(), Some(Bytes::new()), 0);
     while let Some(start) = next {
         next = node.view().count_space(&start, &mut counter).unwrap();
-        pieces += 1;
-        // What is written meanwhile does no harm.
+        chunks += 1;
+        // Concurrent writes are harmless.
         put(&mut node, "a/00", "v");
     }
-    assert_eq!(pieces, 3);
+    assert_eq!(chunks, 3);
     let summary = counter.finish();
-    let [a] = &summary.list(1)[..1] else { panic!("there is a list") };
+    let [a] = &summary.list(1)[..1] else { panic!("the list is empty") };
     assert_eq!((&a.prefix[..], a.keys), (&b"a/"[..], 20));
     assert!((20 << 20..(20 << 20) + 1000).contains(&a.amount), "older versions do not count");
     assert_eq!(summary.total().keys, 40);

@@ -8,7 +8,7 @@ use kv_statemachine::{KeyRange, Operation, PutRequest, RangeRequest, RequestOp, 
 use crate::support::Node;
 
 /// Each transaction writes two fixed keys and a new one. A reader must never see only one of the
-/// two, or a number of keys that does not belong to the revision.
+/// two, or a key count that does not match the revision.
 #[test]
 fn revision_data_and_counts_are_consistent() {
     let mut node = Node::new();
@@ -40,7 +40,7 @@ fn revision_data_and_counts_are_consistent() {
             let put = |key: String| RequestOp::Put(PutRequest::of(key, format!("{n}")));
             let success = vec![put("a".into()), put("b".into()), put(format!("n{n:05}"))];
             let txn = TxnRequest { success, ..TxnRequest::default() };
-            node.run(Operation::Txn(txn)).outcome.expect("it is done");
+            node.run(Operation::Txn(txn)).outcome.expect("apply command");
         }
         done.store(true, Ordering::Relaxed);
         assert!(reading.join().expect("the reader saw only consistent views") > 0);

@@ -46,13 +46,13 @@ use test_each_file::test_each_path;
 
 use crate::support::Node;
 
-/// The most operations that a transaction may have.
+/// The maximum number of operations in a transaction.
 const MAX_TXN_OPS: u64 = 128;
 
 test_each_path! { in "./crates/kv-statemachine/tests/scripts" as each => run }
 
 fn run(path: &Path) {
-    goldenscript::run(&mut Session { node: Node::new() }, path).expect("the script can be read");
+    goldenscript::run(&mut Session { node: Node::new() }, path).expect("run golden script");
 }
 
 struct Session {
@@ -151,7 +151,7 @@ impl goldenscript::Runner for Session {
                     writeln!(out, "{name} {count}")?;
                 }
             }
-            (name, _) => return Err(format!("no command {name} with these words").into()),
+            (name, _) => return Err(format!("unknown command or bad arguments: {name}").into()),
         }
         Ok(out)
     }
@@ -199,7 +199,7 @@ impl Session {
             Response::MemberAttributes => out.push_str("ok\n"),
             Response::Alarm(None) => out.push_str("no such alarm\n"),
             Response::TooLarge { revision } => {
-                writeln!(out, "revision {revision}, the answer is too large")?;
+                writeln!(out, "revision {revision}, the response is too large")?;
             }
             Response::Alarm(Some(alarm)) => writeln!(out, "{} of {}", alarm.kind, alarm.member)?,
             Response::GrantLease(response) => {
@@ -297,7 +297,7 @@ fn parse_alarm(clear: bool, words: &[&str]) -> Parsed<AlarmRequest> {
         "corrupt" => AlarmKind::CORRUPT,
         other => return Err(format!("there is no alarm {other}")),
     };
-    let member = member.parse().map_err(|_| format!("{member} is no member"))?;
+    let member = member.parse().map_err(|_| format!("invalid member id {member}"))?;
     let action = if clear { AlarmAction::Clear } else { AlarmAction::Raise };
     Ok(AlarmRequest { action, alarm: Alarm { kind, member: NodeId(member) }, source })
 }
@@ -437,7 +437,7 @@ fn number(word: &str) -> Parsed<i64> {
     word.parse().map_err(|error| format!("{word}: {error}"))
 }
 
-/// `""` is an empty text.
+/// `""` stands for the empty string.
 fn text(word: &str) -> Bytes {
     Bytes::copy_from_slice(if word == "\"\"" { b"" } else { word.as_bytes() })
 }

@@ -1,4 +1,4 @@
-//! Support code for the tests: one replica without Raft. Its entries are applied directly.
+//! Test support: a single replica without Raft, whose entries are applied directly.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ pub fn membership() -> Membership {
     Membership::of_voters([NodeId(1), NodeId(2), NodeId(3)])
 }
 
-/// A replica on a store in memory.
+/// A replica on an in-memory store.
 pub struct Node {
     disk: MemoryDisk,
     pub store: Arc<CountingStore>,
@@ -32,49 +32,49 @@ pub struct Node {
 
 impl Node {
     pub fn new() -> Node {
-        Node::boot(MemoryDisk::new()).expect("it opens")
+        Node::boot(MemoryDisk::new()).expect("open store")
     }
 
-    /// The process ends without a flush, and starts again.
+    /// Simulates a crash: restarts without a flush.
     pub fn crash(self) -> Node {
         self.disk.restart();
-        Node::boot(self.disk).expect("it opens")
+        Node::boot(self.disk).expect("open store")
     }
 
-    /// The process ends normally and starts again.
+    /// Shuts down cleanly and restarts.
     ///
     /// # Errors
     ///
-    /// If the state machine refuses to open.
+    /// If the state machine fails to open.
     pub fn restart(mut self) -> Result<Node, StorageError> {
         self.machine.flush()?;
         self.disk.restart();
         Node::boot(self.disk)
     }
 
-    /// As [`Node::restart`], for a borrowed node.
+    /// Like [`Node::restart`], for a borrowed node.
     ///
     /// # Errors
     ///
-    /// If the state machine refuses to open.
+    /// If the state machine fails to open.
     pub fn restart_in_place(&mut self) -> Result<(), StorageError> {
         let before = std::mem::replace(self, Node::new());
         *self = before.restart()?;
         Ok(())
     }
 
-    /// Applies a membership that lacks a member.
+    /// Applies a membership change that removes a member.
     pub fn remove_member(&mut self, member: NodeId) {
         let mut membership = self.machine.applied().membership;
         membership.members.remove(&member);
         membership.voters.remove(&member);
         membership.removed.insert(member);
         let entry = self.entry_of(EntryKind::MEMBERSHIP, Membership::FORMAT, membership.encode());
-        self.apply(&[entry]).expect("the disk works");
+        self.apply(&[entry]).expect("access in-memory store");
     }
 
     fn boot(disk: MemoryDisk) -> Result<Node, StorageError> {
-        let memory = MemoryState::open(&disk, &KvStateMachine::SPACES)?;
+        let memory = MemoryState::open(&disk, &KvStateMachine::KEYSPACES)?;
         let store = Arc::new(CountingStore::new(memory));
         let machine = KvStateMachine::open(store.clone(), SnapshotMeta::bootstrap(membership()))?;
         Ok(Node { disk, store, machine })
@@ -100,16 +100,16 @@ impl Node {
         Entry { term: Term(1), index: self.index().next(), kind, format, payload, request: None }
     }
 
-    /// Applies entries as one batch, each of which a client waits for.
+    /// Applies entries as one batch, with a client waiting for each.
     ///
     /// # Errors
     ///
-    /// Those of the state machine.
+    /// If the state machine fails.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Option<Reply>>, StorageError> {
         self.apply_for(entries, &|_| true)
     }
 
-    /// As [`Node::apply`], where clients wait for some of them.
+    /// Like [`Node::apply`], with clients waiting for only some of the entries.
     pub fn apply_for(
         &mut self,
         entries: &[Entry],
@@ -124,11 +124,11 @@ impl Node {
     /// Applies one command.
     pub fn run(&mut self, operation: Operation) -> Reply {
         let entry = self.entry(operation);
-        let replies = self.apply(&[entry]).expect("the disk works");
+        let replies = self.apply(&[entry]).expect("access in-memory store");
         replies.into_iter().flatten().next().expect("a command has a reply")
     }
 
-    /// Applies many commands in few batches.
+    /// Applies many commands in large batches.
     pub fn run_all(&mut self, operations: impl IntoIterator<Item = Operation>) {
         let first = self.index().next().0;
         let entries: Vec<Entry> = (first..)
@@ -136,17 +136,17 @@ impl Node {
             .map(|(index, operation)| Entry { index: Index(index), ..self.entry(operation) })
             .collect();
         for batch in entries.chunks(10_000) {
-            self.apply(batch).expect("the disk works");
+            self.apply(batch).expect("access in-memory store");
         }
     }
 
-    /// All rows except those of the space `meta`, each with the name of its space.
+    /// All rows outside the `meta` keyspace, each with the name of its keyspace.
     pub fn rows(&self) -> Vec<(&'static str, Bytes, Bytes)> {
         let view = self.store.view();
         let mut rows = Vec::new();
-        for (number, name) in (0..).zip(KvStateMachine::SPACES).skip(1) {
+        for (number, name) in (0..).zip(KvStateMachine::KEYSPACES).skip(1) {
             for row in view.scan(Keyspace(number), &[], None, Order::Ascending) {
-                let (key, value) = row.expect("the disk works");
+                let (key, value) = row.expect("access in-memory store");
                 rows.push((name, key, value));
             }
         }
@@ -155,7 +155,7 @@ impl Node {
 
     /// Removes some compacted history. Returns whether there is more.
     pub fn idle(&mut self) -> bool {
-        self.machine.idle().expect("the disk works")
+        self.machine.idle().expect("access in-memory store")
     }
 
     /// Finishes the removal of compacted history.
@@ -168,16 +168,16 @@ impl Node {
         let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1)))?;
         let mut sink = snapshots.create()?;
         let covered = self.machine.prepare_snapshot()?.run(sink.as_mut())?;
-        assert_eq!(covered, self.machine.applied(), "it covers what was applied");
+        assert_eq!(covered, self.machine.applied(), "the snapshot covers the applied state");
         sink.finish(covered)?;
         to.machine.install(snapshots.open_newest()?.as_mut())
     }
 }
 
-/// Corrects a random renewal or expiry in most cases: puts in the log index at which the lease was
-/// really granted or renewed.
+/// Usually fixes up a random renewal or expiry with the log index at which its lease was really
+/// granted or renewed.
 pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Rng) -> Operation {
-    let find = |lease| view.lease(lease).expect("the disk works");
+    let find = |lease| view.lease(lease).expect("access in-memory store");
     match operation {
         Operation::RenewLease { lease, granted_at } if !rng.one_in(4) => {
             let granted_at = find(lease).map_or(granted_at, |lease| lease.granted_at);
@@ -195,7 +195,7 @@ pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Rng) -
     }
 }
 
-/// A store in memory that counts the rows that are read.
+/// An in-memory store that counts the rows read.
 pub struct CountingStore {
     inner: MemoryState,
     reads: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! Watches return exactly the changes that happened.
+//! Watches report exactly the changes that happened.
 
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
@@ -24,13 +24,13 @@ fn poll(stream: &mut WatchStream) -> Option<WatchUpdate> {
     }
 }
 
-/// Gives all new changes to the watchers.
+/// Delivers all new changes to the watchers.
 fn distribute(node: &Node) {
     let reader = node.machine.reader();
-    while reader.watch_hub().distribute(&reader.view()).expect("the disk works") {}
+    while reader.watch_hub().distribute(&reader.view()).expect("access in-memory store") {}
 }
 
-/// All updates that there are now.
+/// Drains all available updates.
 fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
     let mut updates = Vec::new();
     distribute(node);
@@ -39,7 +39,7 @@ fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
             updates.push(update);
         }
         match stream.history() {
-            Some(history) => history.run().expect("the disk works"),
+            Some(history) => history.run().expect("access in-memory store"),
             None => return updates,
         }
     }
@@ -133,8 +133,8 @@ fn ids_are_assigned_as_in_etcd() {
     assert_eq!(node.machine.reader().watch_hub().counts(), Default::default());
 }
 
-/// A put, its successor and their compaction are applied at once, before the watcher has got
-/// anything.
+/// A put, its successor and their compaction are applied in one batch, before the watcher has
+/// received anything.
 #[test]
 fn a_compaction_in_the_same_batch_takes_nothing_from_an_up_to_date_watcher() {
     let mut node = Node::new();
@@ -163,7 +163,7 @@ fn a_watch_of_compacted_changes_ends() {
     assert_eq!(stream.add(7, from(2)), Ok(7));
     let ended = WatchUpdate::Compacted { watcher: 7, compact_revision: 3 };
     assert_eq!(updates(&node, &mut stream), [ended]);
-    assert!(!stream.remove(7), "it has ended");
+    assert!(!stream.remove(7), "the watcher has ended");
     assert_eq!(stream.add(7, from(-1)), Err(KvError::Compacted));
     assert_eq!(stream.add(7, from(3)), Ok(7));
     assert_eq!(events(&node, &mut stream).len(), 2);
@@ -187,12 +187,12 @@ fn progress_follows_the_events_before_it() {
     let progress = |watcher| WatchUpdate::Progress { watcher, revision: 3 };
     assert_eq!(updates[1..], [progress(Some(0)), progress(None)]);
     stream.notify_progress();
-    assert_eq!(poll(&mut stream), None, "it just got events");
+    assert_eq!(poll(&mut stream), None, "the watcher just received events");
     stream.notify_progress();
     assert_eq!(poll(&mut stream), Some(progress(Some(0))));
 }
 
-/// The revision of a notification without a watcher could lie before what the client has seen.
+/// Without a watcher, a notification could report a revision older than the client has seen.
 #[test]
 fn there_is_no_progress_without_a_watcher() {
     let mut node = Node::new();
@@ -201,7 +201,7 @@ fn there_is_no_progress_without_a_watcher() {
     let request = WatchRequest { start_revision: 9, ..KeyRange::single("a").into() };
     let id = stream.add(0, request).unwrap();
     stream.request_progress();
-    assert_eq!(updates(&node, &mut stream), [], "it starts in the future");
+    assert_eq!(updates(&node, &mut stream), [], "the watcher starts in the future");
     assert!(stream.remove(id));
     node.run(put("a", "2"));
     assert_eq!(updates(&node, &mut stream), [], "its watcher has ended");
@@ -224,7 +224,7 @@ fn a_watcher_gets_no_updates_of_an_earlier_one_with_its_id() {
     assert_eq!(events(&node, &mut stream), ["Put a=2 create=2 mod=3 version=2"]);
 }
 
-/// One deletion of many keys that many watchers want has more events than fit into memory.
+/// A single delete of many keys with many watchers produces more events than fit in memory.
 #[test]
 fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
     const KEYS: usize = 500;
@@ -249,13 +249,12 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
             *returned.entry(watcher).or_default() += events.len();
         }
         let Some(history) = stream.history() else { break };
-        history.run().expect("the disk works");
+        history.run().expect("access in-memory store");
     }
     assert_eq!(returned, (1..=WATCHERS).map(|id| (id, KEYS)).collect());
 }
 
-/// A client that does not read costs a bounded amount of memory, and gets all events when it reads
-/// again.
+/// A client that stops reading uses bounded memory, and receives all events when it resumes.
 #[test]
 fn a_slow_watcher_falls_behind_and_catches_up() {
     let mut node = Node::new();
@@ -290,7 +289,7 @@ struct Returned {
     range: KeyRange,
     /// The keys of the range after the events so far.
     keys: Keys,
-    /// The watcher has been given all changes up to this revision.
+    /// The watcher has received all changes up to this revision.
     through: i64,
 }
 
@@ -357,7 +356,7 @@ fn watches_return_what_happened() {
 
 fn run_random(seed: u64) {
     let mut rng = Rng::new(seed);
-    // The reference applies each entry by itself, so that all revisions can be read.
+    // The reference applies entries one at a time, so that every revision can be read.
     let (mut node, mut reference) = (Node::new(), Node::new());
     let mut history = History(vec![Keys::new(); 2]);
     let mut streams: Vec<(WatchStream, BTreeMap<i64, Returned>)> = Vec::new();
@@ -372,21 +371,21 @@ fn run_random(seed: u64) {
                         _ => random::operation(&mut rng, reference.view().revision()),
                     };
                     let entry = Entry { index: Index(index), ..node.entry(operation) };
-                    reference.apply(std::slice::from_ref(&entry)).expect("the disk works");
+                    reference.apply(std::slice::from_ref(&entry)).expect("access in-memory store");
                     batch.push(entry);
                     let view = reference.view();
                     if view.revision() == history.0.len() as i64 {
                         let all = RangeRequest::of(KeyRange::from_key("\0"));
-                        let kvs = view.range(&all).expect("it can be read").kvs;
+                        let kvs = view.range(&all).expect("read all keys").kvs;
                         history.0.push(kvs.into_iter().map(short).collect());
                     }
                 }
                 if rng.one_in(10) {
-                    // A member that was away gets a snapshot instead of entries.
+                    // A member that was down receives a snapshot instead of entries.
                     reference.finish_compaction();
-                    reference.send_snapshot(&mut node).expect("the disk works");
+                    reference.send_snapshot(&mut node).expect("access in-memory store");
                 } else {
-                    node.apply(&batch).expect("the disk works");
+                    node.apply(&batch).expect("access in-memory store");
                 }
             }
             5 if streams.len() < 4 => {
@@ -417,7 +416,7 @@ fn run_random(seed: u64) {
             }
             8 => {
                 let reader = node.machine.reader();
-                reader.watch_hub().distribute(&reader.view()).expect("the disk works");
+                reader.watch_hub().distribute(&reader.view()).expect("access in-memory store");
             }
             9 => drop(node.idle()),
             _ => {
@@ -426,7 +425,7 @@ fn run_random(seed: u64) {
                         continue;
                     }
                     if let Some(history) = stream.history() {
-                        history.run().expect("the disk works");
+                        history.run().expect("access in-memory store");
                     }
                     for _ in 0..rng.below(4) {
                         let Some(update) = poll(stream) else { break };
@@ -447,8 +446,8 @@ fn run_random(seed: u64) {
     }
 }
 
-/// Checks an update of a stream against the history, and records it in `returned`, which has the
-/// watchers of the stream by id.
+/// Checks a stream's update against the history, and records it in `returned`, which holds the
+/// stream's watchers by id.
 fn check(
     update: WatchUpdate,
     returned: &mut BTreeMap<i64, Returned>,
@@ -458,14 +457,14 @@ fn check(
     match update {
         WatchUpdate::Events { watcher, revision, events } => {
             assert!(!events.is_empty());
-            returned.get_mut(&watcher).expect("it exists").take(events, revision, history);
+            returned.get_mut(&watcher).expect("watcher exists").take(events, revision, history);
         }
         WatchUpdate::Progress { watcher, revision } => {
             assert_eq!(watcher, None);
             returned.values_mut().for_each(|returned| returned.check(revision, history));
         }
         WatchUpdate::Compacted { watcher, .. } => {
-            let returned = returned.remove(&watcher).expect("it exists");
+            let returned = returned.remove(&watcher).expect("watcher exists");
             assert!(returned.through < reference.view().compact_revision());
         }
     }

@@ -202,7 +202,7 @@ async fn incomplete_sources_and_used_directories_are_rejected() {
         &directory,
         "cp -r n1/member/wal wal; dd if=/dev/zero of=$(echo wal/*.wal) count=1 conv=notrunc",
     );
-    reject("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's log is damaged");
+    reject("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's WAL is corrupt");
 
     succeed(&directory, "head -c 32768 db >short; (head -c -33 db; echo; tail -c 32 db) >damaged");
     reject("balsa restore n1", "needs --from-data-dir");
@@ -213,7 +213,7 @@ async fn incomplete_sources_and_used_directories_are_rejected() {
     assert!(!directory.join("default.balsa").exists());
 
     // After a failed restore, a node must not begin with an empty store.
-    reject("balsa restore short --skip-hash-check", "it has only 32768 of");
+    reject("balsa restore short --skip-hash-check", "truncated to 32768 of");
     reject(
         "timeout 60 balsa --listen-peer-urls http://127.0.0.1:0 --listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://a:1",
         "a restore into it has not finished",

@@ -30,7 +30,8 @@ fn damage(data_dir: &Path) {
     let files = OsFiles::new(&directory).expect("there is a state");
     let id = DirectoryId::read(&files).expect("it can be read").expect("it is not new");
     let config = RocksConfig::new(id.node, id.cluster, 1);
-    let state = RocksState::open(&directory, &KvStateMachine::SPACES, config).expect("it is whole");
+    let state =
+        RocksState::open(&directory, &KvStateMachine::KEYSPACES, config).expect("it is whole");
     let first = state.view().scan(LATEST, &[], None, Order::Ascending).next();
     let (key, row) = first.expect("there is a key").expect("it can be read");
     let mut row = row.to_vec();

@@ -97,7 +97,7 @@ impl Disks {
     ///
     /// The errors of [`KvStateMachine::open`].
     pub fn open_machine(&self, bootstrap: &SnapshotMeta) -> Result<KvStateMachine, StorageError> {
-        let store = MemoryState::open(&self.state, &KvStateMachine::SPACES)?;
+        let store = MemoryState::open(&self.state, &KvStateMachine::KEYSPACES)?;
         KvStateMachine::open(Arc::new(store), bootstrap.clone())
     }
 

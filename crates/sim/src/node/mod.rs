@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_statemachine::auth::{Access, Caller, Need, needs};
-use kv_statemachine::background::leases::{LeaseAnswer, LeaseCall, LeaseKeeper, LeaseTiming};
+use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
 use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm, SpaceUsage};
 use kv_statemachine::watch::WatchConfig;
 use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec};
@@ -233,9 +233,9 @@ impl Process {
     fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
         let (view, term) = (self.view(), self.leading_term());
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {
-            Ok(LeaseAnswer::Remaining { lease, .. }) => renewed(&lease),
-            Ok(LeaseAnswer::NotFound) => LeaseOutcome::NotFound,
-            Ok(LeaseAnswer::Propose(lease)) => {
+            Ok(LeaseResponse::Remaining { lease, .. }) => renewed(&lease),
+            Ok(LeaseResponse::NotFound) => LeaseOutcome::NotFound,
+            Ok(LeaseResponse::Propose(lease)) => {
                 let (id, granted_at) = (lease.id, lease.granted_at);
                 let payload = codec::encode_as(
                     &self.caller,
@@ -248,7 +248,7 @@ impl Process {
                 }
                 LeaseOutcome::NotRenewed
             }
-            Ok(LeaseAnswer::Retry) | Err(_) => LeaseOutcome::NotRenewed,
+            Ok(LeaseResponse::Retry) | Err(_) => LeaseOutcome::NotRenewed,
         }))
     }
 

@@ -464,7 +464,7 @@ impl World {
                 (Time(self.now.0 + self.watches.thread_delay_us()), ReadStep::Done(piece))
             }
             ReadStep::Done(piece) => {
-                piece.give();
+                piece.deliver();
                 self.schedule_woken(id);
                 return Ok(());
             }

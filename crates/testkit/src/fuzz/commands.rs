@@ -139,7 +139,7 @@ pub fn backups(bytes: &[u8]) {
         file
     };
     let import = |file: &[u8]| {
-        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::SPACES);
+        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         let store = Arc::new(store.expect("it opens"));
         backup::import(Cursor::new(file), store, bootstrap().membership, 0)
     };
@@ -193,7 +193,7 @@ fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
 /// A replica with two users, a lease and two keys. One of the keys was written twice.
 fn replica() -> KvStateMachine {
     let disk = MemoryDisk::new();
-    let store = MemoryState::open(&disk, &KvStateMachine::SPACES).expect("it opens");
+    let store = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("it opens");
     let mut machine = KvStateMachine::open(Arc::new(store), bootstrap()).expect("it opens");
     let lease = GrantLeaseRequest { lease: 1, ttl_seconds: 1 };
     let entry = next_entry(&machine, codec::encode(&Operation::GrantLease(lease)));

@@ -1,8 +1,8 @@
-//! A naive store for tests. Its responses equal those of the real store in every field.
+//! A naive reference model of the store. Its responses match the real store's in every field.
 //!
-//! It has a list of all changes, from which the state as of any revision can be read. Tests apply
-//! random commands to it and to [`KvStateMachine`](crate::KvStateMachine)
-//! (`tests/it/against_model.rs`). The simulator compares it with the responses to clients.
+//! The model keeps a list of all changes, from which it can read the state at any revision. Tests
+//! apply random commands to both the model and [`KvStateMachine`](crate::KvStateMachine)
+//! (`tests/it/against_model.rs`). The simulator checks client responses against it.
 
 mod users;
 
@@ -28,25 +28,25 @@ use crate::types::response::{
 
 pub use users::Users;
 
-/// The naive store. It does not store the attributes of members.
+/// The reference model. It does not store member attributes.
 #[derive(Clone, Debug)]
 pub struct Model {
     /// The latest revision. During an operation, the revision before it.
     revision: i64,
     compact_revision: i64,
     changes: Vec<Change>,
-    /// The indexes of each key's changes in the list.
+    /// The positions of each key's changes in `changes`.
     indexes: BTreeMap<Bytes, Vec<usize>>,
     alarms: BTreeMap<Alarm, AlarmSource>,
     /// Nodes that were removed from the cluster.
     removed: BTreeSet<NodeId>,
     leases: BTreeMap<i64, Lease>,
-    /// The replicated clock, which measures leases with a long TTL: the number of its ticks.
+    /// The tick count of the replicated clock for long leases.
     ticks: u64,
     users: Users,
 }
 
-/// A lease. Its keys are not listed here, since each key has the id of its lease.
+/// A lease. Its keys are not listed here, because each key carries its lease id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The TTL in seconds.
@@ -57,10 +57,10 @@ pub struct Lease {
     pub renewed_at: Index,
 }
 
-/// One key was written or deleted.
+/// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The revision that it belongs to.
+    /// The revision of the change.
     pub revision: i64,
     /// The key.
     pub key: Bytes,
@@ -100,7 +100,7 @@ impl Model {
         &self.changes
     }
 
-    /// The changes of the keys of a range in some revisions, in order.
+    /// The changes to a key range within a revision range, in order.
     pub fn changes_of<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -143,7 +143,7 @@ impl Model {
         }
     }
 
-    /// The response to a read that was executed when `latest` was the latest revision.
+    /// The response to a read executed when `latest` was the latest revision.
     pub fn read_at(&self, request: &RangeRequest, latest: i64) -> RangeResponse {
         let revision = if request.revision > 0 { request.revision } else { latest };
         let mut kvs = self.keys(&request.range, revision);
@@ -154,7 +154,7 @@ impl Model {
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
         let modified = (request.min_mod_revision, request.max_mod_revision);
         let created = (request.min_create_revision, request.max_create_revision);
-        // Without an order and filters, etcd reads one key more than the limit and sorts those.
+        // Without a sort order or filters, etcd reads `limit + 1` keys and sorts only those.
         if request.sort_order == SortOrder::None && [modified, created] == [(0, 0); 2] {
             kvs.truncate(limit.saturating_add(1));
         }
@@ -169,7 +169,7 @@ impl Model {
             SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
             SortTarget::Value => a.value.cmp(&b.value),
         };
-        // Both sorts are stable: elements that compare as equal stay in the order of their keys.
+        // Both sorts are stable, so equal elements stay in key order.
         match request.sort_order {
             SortOrder::None | SortOrder::Ascend => kvs.sort_by(compare),
             SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
@@ -177,7 +177,7 @@ impl Model {
         let more = kvs.len() > limit;
         kvs.truncate(limit);
         if request.keys_only {
-            // As in etcd, the lease is missing too, unless the values were needed for sorting.
+            // As in etcd, the lease is omitted too, unless the values were needed for sorting.
             let has_lease = request.sort_target == SortTarget::Value;
             kvs.iter_mut().for_each(|kv| {
                 let lease = if has_lease { kv.lease } else { 0 };
@@ -187,8 +187,8 @@ impl Model {
         RangeResponse { revision: latest, kvs, more, count }
     }
 
-    /// Applies a new membership. Alarms that nodes raised for themselves end when the nodes are no
-    /// longer members.
+    /// Applies a new membership. Alarms that nodes raised for themselves are cleared when those
+    /// nodes leave the cluster.
     pub fn change_members(&mut self, membership: &Membership) {
         self.removed.clone_from(&membership.removed);
         self.alarms.retain(|alarm, source| {
@@ -212,11 +212,11 @@ impl Model {
         &self.users
     }
 
-    /// As [`Model::apply`], if the caller may do it.
+    /// Like [`Model::apply`], but authorizes the caller first.
     ///
     /// # Errors
     ///
-    /// Why it is rejected. It changed nothing then.
+    /// If the command is rejected, in which case nothing has changed.
     pub fn apply_as(
         &mut self,
         caller: &Caller,
@@ -231,7 +231,7 @@ impl Model {
     ///
     /// # Errors
     ///
-    /// Why it is rejected. It changed nothing then.
+    /// If the command is rejected, in which case nothing has changed.
     pub fn apply(&mut self, operation: &Operation, at: Position) -> Result<Response, KvError> {
         self.check_alarms(operation)?;
         let response = match operation {
@@ -422,8 +422,8 @@ impl Model {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// Whether a condition holds for every key of its range. For a range without keys, it is
-    /// evaluated on a key whose numbers are all 0. No condition on a value holds for that key.
+    /// Whether a condition holds for every key in its range. An empty range is evaluated as a key
+    /// whose numbers are all 0, and for which no value condition holds.
     fn holds(&self, compare: &Compare) -> bool {
         let found = self.keys(&compare.range, self.revision);
         if found.is_empty() {
@@ -474,7 +474,7 @@ fn is_inside(range: &KeyRange, key: &Bytes) -> bool {
     }
 }
 
-/// Whether it grants a lease, or contains a put, even in a branch that is not taken.
+/// Whether the operation grants a lease or contains a put, even in a branch that is not taken.
 fn may_put(operation: &Operation) -> bool {
     fn is_in(txn: &TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|step| match step {

@@ -1,11 +1,10 @@
-//! The users and roles of the naive store. It shares no logic with [`crate::auth`].
+//! The model's users and roles. They share no logic with [`crate::auth`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::{Model, is_inside};
-
 use crate::types::auth::{AuthChange, AuthError, Caller, ROOT};
 use crate::types::permissions::{Access, Permission};
 use crate::types::request::{KeyRange, Operation, RequestOp, TxnRequest};
@@ -14,7 +13,7 @@ use crate::types::request::{KeyRange, Operation, RequestOp, TxnRequest};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
     is_enabled: bool,
-    /// The changes that have raised the auth revision.
+    /// The number of changes that have incremented the auth revision.
     changes: u64,
     /// For each user, the lowest auth revision of a valid login.
     users: BTreeMap<String, u64>,
@@ -35,11 +34,11 @@ impl Users {
         self.changes + 1
     }
 
-    /// Checks a read.
+    /// Authorizes a read.
     ///
     /// # Errors
     ///
-    /// Why it is rejected.
+    /// If the caller may not read the range.
     pub fn check_read(&self, caller: &Caller, range: &KeyRange) -> Result<(), AuthError> {
         match self.restricted(caller)? {
             Some(user) if !self.may(user, Access::Read, range) => Err(AuthError::PermissionDenied),
@@ -47,7 +46,7 @@ impl Users {
         }
     }
 
-    /// The name of the caller, unless it may do everything.
+    /// Returns the caller's name, or `None` if the caller is unrestricted.
     fn restricted<'a>(&self, caller: &'a Caller) -> Result<Option<&'a str>, AuthError> {
         match caller {
             _ if !self.is_enabled => Ok(None),
@@ -66,8 +65,8 @@ impl Users {
         self.grants.contains(&(user.to_owned(), role.to_owned()))
     }
 
-    /// The first key of a range that is not permitted would be its start, or directly follow a
-    /// permission. So these keys are tried.
+    /// The first forbidden key in a range is either its start or directly follows a permission, so
+    /// only those keys are tested.
     fn may(&self, user: &str, access: Access, range: &KeyRange) -> bool {
         let own = self.permissions.iter().filter(|(role, permission)| {
             self.has_role(user, role) && [access, Access::ReadWrite].contains(&permission.access)
