@@ -26,6 +26,7 @@
 //! `sim run` runs seeds, `sim replay SEED` prints the trace of one, and `sim shrink SEED` reduces
 //! a failing run to a short one.
 
+pub mod admin;
 pub mod bench;
 pub mod checks;
 pub mod cli;

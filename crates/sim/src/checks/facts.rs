@@ -14,7 +14,7 @@ use raft_core::{
 use raft_storage::{LogWrite, RecoveredLog};
 
 use super::{leader_in, revision_of};
-use crate::node::AdminAnswer;
+use crate::admin::AdminAnswer;
 use crate::workload::{OpId, Outcome, Request, Tag, tag_of};
 
 /// Something that has certainly happened. It was observed on a disk, on the network or at a

@@ -4,9 +4,10 @@
 //! earlier facts.
 
 use raft_core::{Change, NodeId, Position, Term};
+use raft_driver::request::Done;
 
 use super::{Fact, Known};
-use crate::node::{AdminAnswer, AdminRequest, Done};
+use crate::admin::{AdminAnswer, AdminRequest};
 
 /// A membership change that is reported to the operator as done is committed, and it is the
 /// requested one. An uncommitted change may still be lost.

@@ -16,7 +16,6 @@ mod observed;
 mod watches;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,14 +24,15 @@ use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse,
 use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm, SpaceUsage};
 use kv_statemachine::watch::WatchConfig;
 use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec};
-use raft_core::{Change, Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
+use raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
 use raft_driver::queues::Notice;
 use raft_driver::recovery::Stores;
-use raft_driver::request::{Answer, CallId, RequestBody};
+use raft_driver::request::{Answer, CallId, Done, RequestBody, RequestError};
 use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_net::Frame;
 use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
+use crate::admin::{AdminAnswer, AdminRequest};
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::Mutation;
 use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
@@ -42,7 +42,6 @@ pub use clock::Clock;
 pub use disks::{CLUSTER, DiskFailure, Disks};
 pub use observed::{Observation, Observations};
 pub use raft_driver::Worker;
-pub use raft_driver::request::{Done, RequestError, Unknown};
 pub use watches::{WatchThread, Woken};
 
 /// A node raises its space alarm if less than this is free on its disk, in bytes. A fault that
@@ -453,48 +452,5 @@ fn write_outcome(result: Result<Done<Reply>, RequestError>) -> Outcome {
         Ok(Done::Readable(_) | Done::Changed(_) | Done::Transferred(_)) => Outcome::Unknown,
         Err(RequestError::NotDone(_)) => Outcome::NotWritten,
         Err(RequestError::Unknown(_)) => Outcome::Unknown,
-    }
-}
-
-/// A request of an operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdminRequest {
-    /// Changes the membership.
-    Change(Change),
-    /// Transfers the leadership, to this node if one is given.
-    Transfer(Option<NodeId>),
-}
-
-impl fmt::Display for AdminRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            AdminRequest::Change(change) => change.fmt(f),
-            AdminRequest::Transfer(Some(to)) => write!(f, "transfer the leadership to {to}"),
-            AdminRequest::Transfer(None) => f.write_str("transfer the leadership"),
-        }
-    }
-}
-
-/// The answer to a request of an operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminAnswer {
-    /// The request.
-    pub request: AdminRequest,
-    /// The node's term when the request was submitted.
-    pub request_term: Term,
-    /// The result, or why there is none.
-    pub result: Result<Done<Reply>, RequestError>,
-}
-
-impl fmt::Display for AdminAnswer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let AdminAnswer { request, result, .. } = self;
-        match result {
-            Ok(Done::Written { position, .. }) => write!(f, "{request}: written at {position}"),
-            Ok(Done::Readable(index)) => write!(f, "{request}: readable at {index}"),
-            Ok(Done::Changed(position)) => write!(f, "{request}: done by {position}"),
-            Ok(Done::Transferred(to)) => write!(f, "{request}: {to} leads"),
-            Err(error) => write!(f, "{request}: {error}"),
-        }
     }
 }

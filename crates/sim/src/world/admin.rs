@@ -6,10 +6,10 @@ use bytes::Bytes;
 use raft_core::{Change, Leave, Membership, NodeId, RoleName, SnapshotMeta, Step, Time};
 
 use super::World;
+use crate::admin::{AdminAnswer, AdminRequest};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::faults::{Fault, PlannedFault};
-use crate::node::{AdminAnswer, AdminRequest};
 use crate::report::Failure;
 use crate::rng::Rng;
 

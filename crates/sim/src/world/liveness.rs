@@ -16,12 +16,13 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kv_statemachine::{KeyRange, Operation, RangeRequest};
 use raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time};
+use raft_driver::request::{Done, RequestError, Unknown};
 
 use super::{Phase, World, WorldEvent};
+use crate::admin::{AdminAnswer, AdminRequest};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::network::Profile;
-use crate::node::{AdminAnswer, AdminRequest, Done, RequestError, Unknown};
 use crate::report::Failure;
 use crate::workload::{OpId, Outcome, Request, Tag};
 

@@ -1,0 +1,51 @@
+//! The requests of the simulated operator, and the responses to them. Nodes produce the responses
+//! and the invariants check them.
+
+use std::fmt;
+
+use kv_statemachine::Reply;
+use raft_core::{Change, NodeId, Term};
+use raft_driver::request::{Done, RequestError};
+
+/// A membership change or a leader transfer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdminRequest {
+    /// Changes the membership.
+    Change(Change),
+    /// Transfers leadership to the given node, or to one that the leader picks.
+    Transfer(Option<NodeId>),
+}
+
+impl fmt::Display for AdminRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AdminRequest::Change(change) => change.fmt(f),
+            AdminRequest::Transfer(Some(to)) => write!(f, "transfer the leadership to {to}"),
+            AdminRequest::Transfer(None) => f.write_str("transfer the leadership"),
+        }
+    }
+}
+
+/// The response to an [`AdminRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdminAnswer {
+    /// The request.
+    pub request: AdminRequest,
+    /// The node's term when the request was submitted.
+    pub request_term: Term,
+    /// The result.
+    pub result: Result<Done<Reply>, RequestError>,
+}
+
+impl fmt::Display for AdminAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let AdminAnswer { request, result, .. } = self;
+        match result {
+            Ok(Done::Written { position, .. }) => write!(f, "{request}: written at {position}"),
+            Ok(Done::Readable(index)) => write!(f, "{request}: readable at {index}"),
+            Ok(Done::Changed(position)) => write!(f, "{request}: done by {position}"),
+            Ok(Done::Transferred(to)) => write!(f, "{request}: {to} leads"),
+            Err(error) => write!(f, "{request}: {error}"),
+        }
+    }
+}
