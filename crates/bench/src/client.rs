@@ -1,8 +1,8 @@
-//! A connection to one node or several, with the calls that tests and loads need.
+//! A minimal etcd client with the calls that tests and benchmarks need.
 //!
-//! A connection is cheap to clone. All clones share one HTTP/2 connection, on which their calls run
-//! in parallel. It is opened at the first call, and again after it broke. No call is retried, since
-//! a writer must know what was acknowledged.
+//! A [`Connection`] is cheap to clone, and all clones multiplex their calls over one HTTP/2
+//! connection. It connects lazily and reconnects after a failure. Calls are never retried, because
+//! a writer must know exactly what was acknowledged.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -26,13 +26,13 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Response, Status};
 use tower_service::Service;
 
-/// The time limit for opening a connection.
+/// The timeout for establishing a connection.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// The largest accepted response, in bytes: a page of a read of all keys.
+/// The maximum response size in bytes, enough for one page of a read of all keys.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A connection to one node, or one to each of several.
+/// A connection to one node, or a load-balanced set of connections to several.
 #[derive(Clone, Debug)]
 pub struct Connection {
     kv: KvClient<Channel>,
@@ -41,19 +41,19 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection to `host:port`, which is opened at the first call.
+    /// Creates a connection to `host:port`. It connects on the first call.
     ///
     /// # Panics
     ///
-    /// If this is not an address, or outside a tokio runtime.
+    /// If `endpoint` is not a valid address, or if called outside a tokio runtime.
     pub fn new(endpoint: &str) -> Self {
         Self::with_channel(parse_endpoint(endpoint).connect_with_connector_lazy(Connector))
     }
 
-    /// Creates one connection to each `host:port`, and distributes the calls among them at random.
+    /// Creates one connection to each `host:port`, and balances calls across them at random.
     ///
-    /// The crate `etcd-client` connects in the same way. Unlike [`new`](Self::new), this sends each
-    /// call in several packets (see `Connector`).
+    /// This is how the `etcd-client` crate connects. Unlike [`new`](Self::new), it sends each call
+    /// in several packets (see `Connector`).
     ///
     /// # Panics
     ///
@@ -76,8 +76,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit. The write may have been applied, or
-    /// may still be applied later, unless the node rejected it before proposing it.
+    /// The node's error, or `DeadlineExceeded` after `timeout`. Unless the node rejected the write
+    /// before proposing it, the write may have been applied or may be applied later.
     pub async fn put(
         &mut self,
         request: PutRequest,
@@ -116,7 +116,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit.
+    /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn range(
         &mut self,
         request: RangeRequest,
@@ -125,7 +125,7 @@ impl Connection {
         with_limit(limit, self.kv.range(request)).await
     }
 
-    /// Compacts the history below a revision, and waits until it is removed.
+    /// Compacts the history below `revision`, and waits until it is physically removed.
     ///
     /// # Errors
     ///
@@ -139,7 +139,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit. The node continues anyway.
+    /// The node's error, or `DeadlineExceeded` after `timeout`. A timeout does not stop the node.
     pub async fn defragment(&mut self, limit: Duration) -> Result<(), Status> {
         with_limit(limit, self.maintenance.defragment(DefragmentRequest {})).await.map(|_| ())
     }
@@ -148,16 +148,16 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit.
+    /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn status(&mut self, limit: Duration) -> Result<StatusResponse, Status> {
         with_limit(limit, self.maintenance.status(StatusRequest {})).await
     }
 
-    /// The members of the cluster, as this node knows them after a linearizable read.
+    /// Lists the cluster's members with a linearizable read.
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit.
+    /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn members(&mut self, limit: Duration) -> Result<Vec<Member>, Status> {
         let request = MemberListRequest { linearizable: true };
         Ok(with_limit(limit, self.cluster.member_list(request)).await?.members)
@@ -188,7 +188,7 @@ impl Connection {
         with_limit(limit, self.cluster.member_remove(MemberRemoveRequest { id })).await.map(drop)
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
     ///
@@ -197,7 +197,7 @@ impl Connection {
         with_limit(limit, self.cluster.member_promote(MemberPromoteRequest { id })).await.map(drop)
     }
 
-    /// Transfers the leadership. Only the leader can do this.
+    /// Transfers leadership. This must be called on the leader.
     ///
     /// # Errors
     ///
@@ -207,11 +207,11 @@ impl Connection {
         with_limit(limit, self.maintenance.move_leader(request)).await.map(drop)
     }
 
-    /// The alarms of all members, each with its member and its number in the API.
+    /// Lists the active alarms as pairs of member id and alarm type.
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit.
+    /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn alarms(&mut self, limit: Duration) -> Result<Vec<(u64, i32)>, Status> {
         let answer = with_limit(limit, self.maintenance.alarm(AlarmRequest::default())).await?;
         Ok(answer.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect())
@@ -236,7 +236,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The node's error, or `DeadlineExceeded` after the limit.
+    /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn hash_kv(
         &mut self,
         revision: i64,
@@ -246,12 +246,12 @@ impl Connection {
     }
 }
 
-/// Fetches a page from a node by HTTP/1.0 and returns its body.
+/// Sends an HTTP/1.0 GET request to a node and returns the response body.
 ///
 /// # Errors
 ///
-/// If the node cannot be reached, does not respond in time, or returns another status than 200,
-/// which is in the message.
+/// If the node is unreachable, times out, or returns a status other than 200, which the error
+/// message includes.
 pub async fn http_get(endpoint: &str, path: &str, limit: Duration) -> io::Result<String> {
     let fetch = async {
         let mut stream = TcpStream::connect(endpoint).await?;
@@ -261,7 +261,7 @@ pub async fn http_get(endpoint: &str, path: &str, limit: Duration) -> io::Result
         stream.read_to_string(&mut answer).await?;
         Ok(answer)
     };
-    let late = || io::Error::new(ErrorKind::TimedOut, format!("no answer within {limit:?}"));
+    let late = || io::Error::new(ErrorKind::TimedOut, format!("no response within {limit:?}"));
     let answer: io::Result<String> =
         tokio::time::timeout(limit, fetch).await.map_err(|_| late())?;
     let answer = answer?;
@@ -269,7 +269,7 @@ pub async fn http_get(endpoint: &str, path: &str, limit: Duration) -> io::Result
     let status = head.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some("200") => Ok(body.to_owned()),
-        _ => Err(io::Error::other(format!("http://{endpoint}{path} answers {status:?}"))),
+        _ => Err(io::Error::other(format!("http://{endpoint}{path} returned {status:?}"))),
     }
 }
 
@@ -285,16 +285,16 @@ async fn with_limit<T>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
         Ok(answer) => answer.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded(format!("no answer within {limit:?}"))),
+        Err(_) => Err(Status::deadline_exceeded(format!("no response within {limit:?}"))),
     }
 }
 
 /// Opens connections that send each call in one packet.
 ///
-/// Without this, the header, the message and the end of a call are written by separate tasks, and
-/// sent as three packets. The node would wake up three times for one call, and on a shared machine
-/// the load would use CPU time that the nodes need. Go's gRPC, which most etcd clients use, sends
-/// such a call in one packet too.
+/// Otherwise separate tasks write a call's headers, message and end of stream as three packets. The
+/// node would wake up three times per call, and on a shared machine the load generator would take
+/// CPU time from the nodes. Go's gRPC, which most etcd clients use, also sends such a call in one
+/// packet.
 #[derive(Clone, Copy, Debug)]
 struct Connector;
 
@@ -317,12 +317,12 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// A stream that delays the first write after a flush once, until all other ready tasks have run.
-/// Their writes then go into the same packet.
+/// A stream that yields once before the first write after a flush, so that the writes of all other
+/// ready tasks are coalesced into the same packet.
 #[derive(Debug)]
 struct CoalescingStream<S> {
     inner: S,
-    /// Whether a write was already delayed since the last flush.
+    /// Whether the stream has yielded since the last flush.
     was_delayed: bool,
 }
 
@@ -342,8 +342,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
     }
 }
 
-// Vectored writes are disabled on purpose. With them, `h2` ends a write after each message of 256
-// bytes or more. Without them, this limit is 1024 bytes.
+// Vectored writes are deliberately disabled. With them, `h2` ends a write after each message of 256
+// bytes or more; without them, that threshold is 1024 bytes.
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
@@ -389,17 +389,15 @@ mod tests {
                 polled
             })
             .await
-            .expect("the stream is open");
+            .expect("write");
             if flush {
-                poll_fn(|context| Pin::new(&mut writer).poll_flush(context))
-                    .await
-                    .expect("flushes");
+                poll_fn(|context| Pin::new(&mut writer).poll_flush(context)).await.expect("flush");
             }
         }
         assert_eq!(waits, 2, "before a and before c");
         drop(writer);
         let mut received = Vec::new();
-        reader.read_to_end(&mut received).await.expect("it ends");
+        reader.read_to_end(&mut received).await.expect("read to end");
         assert_eq!(received, b"abc");
     }
 }

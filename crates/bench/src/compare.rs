@@ -1,9 +1,9 @@
-//! Compares two programs under the same load.
+//! Compares two servers under the same load.
 //!
-//! Each run starts a new cluster of one program, writes all keys, and then runs all loads. The
-//! order of the programs in a round is A B B A, so that a machine that becomes slower over time
-//! affects both equally. The results of all runs of a program are added, and their ratios are
-//! compared with the required bounds.
+//! Each run starts a fresh cluster of one server, writes all keys, and then runs every load. A
+//! round runs the servers in the order A B B A, so that a machine that slows down over time affects
+//! both equally. The results are summed per server, and their ratios are checked against the
+//! required bounds.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,70 +16,66 @@ use thiserror::Error;
 use crate::load::{self, Client, Limit, LoadError, Measure, Operation, Order, Plan};
 use crate::process::{Cluster, Options, ProcessError};
 
-/// The time limit for starting a cluster and for stopping a node.
+/// The timeout for starting a cluster and for stopping a node.
 const START_STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// The type of a file system in memory, from `statfs(2)`.
+/// The `statfs(2)` file system type of tmpfs.
 const TMPFS: i64 = 0x0102_1994;
 
-/// One of the compared programs.
+/// One of the servers to compare.
 #[derive(Clone, Debug)]
 pub struct Program {
     /// Its name in the table.
     pub name: &'static str,
-    /// Its path.
+    /// The path of its binary.
     pub path: PathBuf,
 }
 
 /// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    /// The program that must be better.
+    /// The server that must meet the bounds.
     pub balsa: Program,
-    /// The program to compare with.
+    /// The baseline.
     pub etcd: Program,
-    /// etcd's own load tool, `benchmark`, if it should put load on the clusters too.
+    /// The path of etcd's `benchmark` tool, if its loads should be run too.
     pub benchmark: Option<PathBuf>,
-    /// The number of nodes of each cluster.
+    /// The number of nodes per cluster.
     pub nodes: usize,
-    /// The number of rounds. Each has four runs, two of each program.
+    /// The number of rounds. Each has four runs, two per server.
     pub rounds: u8,
-    /// How long each load lasts.
+    /// The duration of each load.
     pub duration: Duration,
-    /// The directory for temporary data directories.
+    /// The parent of the temporary data directories.
     pub directory: PathBuf,
 }
 
 /// Why a comparison failed.
 #[derive(Debug, Error)]
 pub enum CompareError {
-    /// The version of a program cannot be determined.
-    #[error("{program} --version failed: {reason}; is it the node program?")]
+    /// A server's version cannot be determined.
+    #[error("{program} --version failed: {reason}; is it a server binary?")]
     NoVersion {
-        /// The program's path.
+        /// The binary's path.
         program: String,
         /// What went wrong.
         reason: String,
     },
-    /// The data directory is not on a disk.
-    #[error(
-        "{0} is in memory, where a sync costs nothing: name a directory on a disk with --data-dir"
-    )]
+    /// The data directory is on tmpfs.
+    #[error("{0} is on tmpfs, where fsync is free; use --data-dir to choose a directory on a disk")]
     InMemory(String),
     /// A data directory cannot be created.
-    #[error(
-        "no directory can be created in {directory}: {reason}; name another one with --data-dir"
-    )]
+    #[error("cannot create a directory in {directory}: {reason}; choose another with --data-dir")]
     NoDirectory {
-        /// Where.
+        /// The parent directory.
         directory: String,
-        /// The system's error.
+        /// The OS error.
         reason: String,
     },
-    /// An error of a node process.
+    /// A node process failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// An error of a load.
+    /// A load could not be run.
     #[error(transparent)]
     Load(#[from] LoadError),
 }
@@ -88,7 +84,7 @@ pub enum CompareError {
 ///
 /// # Errors
 ///
-/// [`CompareError`]. Failed calls are no error: the table shows them, and they count as a missed
+/// [`CompareError`]. Failed calls are not an error: they appear in the table and count as a missed
 /// bound.
 pub async fn run(
     comparison: &Comparison,
@@ -113,7 +109,7 @@ pub async fn run(
     Ok(table)
 }
 
-/// Runs all loads on a new cluster.
+/// Runs every load on a fresh cluster.
 async fn run_once(
     comparison: &Comparison,
     program: &Program,
@@ -157,8 +153,8 @@ async fn run_once(
     Ok(measures)
 }
 
-/// The version of a program: the last word of the line of `--version` that begins with the
-/// program's name, since other lines may have other versions.
+/// A server's version: the last word of the `--version` line that starts with the server's name.
+/// Other lines may show other versions.
 fn version(program: &Program) -> Result<String, CompareError> {
     let failed = |reason: String| CompareError::NoVersion {
         program: program.path.display().to_string(),
@@ -186,16 +182,16 @@ fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
 /// The number of keys.
 const KEYS: u64 = 10_000;
 
-/// The number of clients of a large load.
+/// The number of clients in a high-concurrency load.
 const MANY_CLIENTS: usize = 200;
 
-/// A phase of a run: one load.
+/// One load within a run.
 #[derive(Debug)]
 struct Phase {
     /// Its name in the table.
     pub name: &'static str,
-    /// Whether all clients connect to the leader. A single client must, since otherwise the result
-    /// would depend on the node that it connects to.
+    /// Whether all clients connect to the leader. A single client must, or the result would depend
+    /// on which node it happens to connect to.
     pub on_leader: bool,
     operation: Operation,
     client: Client,
@@ -204,23 +200,23 @@ struct Phase {
     pub bounds: &'static [Bound],
 }
 
-/// A measured quantity.
+/// A measured metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Quantity {
     /// Successful calls per second.
     Throughput,
-    /// The median latency in milliseconds.
+    /// The p50 latency in milliseconds.
     P50,
-    /// The latency that one percent of the calls exceed, in milliseconds.
+    /// The p99 latency in milliseconds.
     P99,
     /// CPU time of all nodes per call, in microseconds.
     Cpu,
 }
 
-/// The required ratio of Balsa's quantity to etcd's.
+/// The required ratio of Balsa's value of a metric to etcd's.
 #[derive(Clone, Copy, Debug)]
 struct Bound {
-    /// The quantity.
+    /// The metric.
     pub quantity: Quantity,
     /// The limit for the ratio.
     pub limit: RatioLimit,
@@ -235,9 +231,9 @@ enum RatioLimit {
     AtMost(f64),
 }
 
-/// All loads of `kvbench`'s own clients, in order. The "Go clients" are no Go programs: they use
-/// connections and packets as etcd's Go client does, and the "Rust clients" as the crate
-/// `etcd-client` does.
+/// The loads of `kvbench`'s own clients, in order. The "Go clients" are not Go programs: they
+/// imitate how etcd's Go client uses connections and packets. The "Rust clients" imitate the
+/// `etcd-client` crate.
 const PHASES: &[Phase] = &[
     Phase {
         name: "put, 200 Go clients",
@@ -306,7 +302,7 @@ const PHASES: &[Phase] = &[
     },
 ];
 
-/// The loads of etcd's `benchmark`, a Go program. They show whether `kvbench` measures the same.
+/// The loads of etcd's `benchmark`, a Go program. They cross-check `kvbench`'s results.
 const BENCHMARK_PHASES: &[Phase] = &[
     Phase {
         name: "put, 200 clients of etcd's benchmark",
@@ -334,12 +330,12 @@ const BENCHMARK_PHASES: &[Phase] = &[
     },
 ];
 
-/// All quantities, in the table's order.
+/// All metrics, in table order.
 const QUANTITIES: [Quantity; 4] =
     [Quantity::Throughput, Quantity::P50, Quantity::P99, Quantity::Cpu];
 
 impl Phase {
-    /// The plan for these nodes, without processes to measure.
+    /// The plan for these endpoints, without any processes to measure.
     pub fn plan(&self, endpoints: Vec<String>, duration: Duration) -> Plan {
         Plan {
             operation: self.operation,
@@ -358,8 +354,8 @@ impl Phase {
     }
 }
 
-/// The load that writes each key once, so that all reads find a key. It is not measured, and also
-/// warms up the nodes.
+/// An unmeasured load that writes each key once, so that every read hits. It also warms up the
+/// nodes.
 fn fill(endpoints: Vec<String>) -> Plan {
     let plan = PHASES[0].plan(endpoints, Duration::ZERO);
     Plan { limit: Limit::Calls(KEYS), order: Order::Sequential, ..plan }
@@ -376,7 +372,7 @@ impl Quantity {
         }
     }
 
-    /// Its value in a result.
+    /// Extracts the metric from a measurement.
     pub fn of(self, measure: &Measure) -> f64 {
         match self {
             Self::Throughput => measure.throughput(),
@@ -406,7 +402,7 @@ impl RatioLimit {
     }
 }
 
-/// The results of both programs in each phase with their ratios. `Display` prints the table with a
+/// The results of both servers in each phase. `Display` prints them with their ratios and a
 /// description of the machine.
 #[derive(Debug)]
 pub struct Table {
@@ -414,7 +410,7 @@ pub struct Table {
     sections: Vec<Section>,
 }
 
-/// The sum of all runs of each program in one phase.
+/// Each server's totals for one phase.
 #[derive(Debug)]
 struct Section {
     phase: &'static Phase,
@@ -422,12 +418,12 @@ struct Section {
 }
 
 impl Table {
-    /// An empty table for two programs.
+    /// An empty table for two servers.
     fn new(programs: [String; 2]) -> Self {
         Self { programs, sections: Vec::new() }
     }
 
-    /// Adds the result of one run of the program in column 0 or 1.
+    /// Adds the result of one run to column 0 or 1.
     fn add(&mut self, phase: &'static Phase, column: usize, measure: &Measure) {
         let known = self.sections.iter().position(|section| section.phase.name == phase.name);
         let at = known.unwrap_or_else(|| {
@@ -453,13 +449,13 @@ impl Section {
         self.sums.iter().any(|sum| sum.errors > 0)
     }
 
-    /// The ratio of the first program's quantity to the second's.
+    /// The ratio of the first server's value to the second's.
     fn ratio(&self, quantity: Quantity) -> f64 {
         let [first, second] = self.sums.each_ref().map(|sum| quantity.of(sum));
         first / second
     }
 
-    /// Whether the bound of a quantity is met, if it has one.
+    /// Whether the metric's bound is met, if it has one.
     fn meets_bound(&self, quantity: Quantity) -> Option<bool> {
         let bound = self.phase.bounds.iter().find(|bound| bound.quantity == quantity)?;
         Some(bound.limit.allows(self.ratio(quantity)))
@@ -505,7 +501,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// A description of the machine, for judging the results.
+/// Describes the machine, to put the results in context.
 fn machine() -> String {
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
     let system = rustix::system::uname();
@@ -530,9 +526,9 @@ mod tests {
 
     #[test]
     fn a_disk_in_memory_is_rejected() {
-        let error = check_is_on_disk(Path::new("/dev/shm")).expect_err("is a tmpfs");
+        let error = check_is_on_disk(Path::new("/dev/shm")).expect_err("/dev/shm is a tmpfs");
         assert!(error.to_string().contains("--data-dir"), "{error}");
-        let directory = tempfile::tempdir_in(".").expect("a directory");
+        let directory = tempfile::tempdir_in(".").expect("create temp dir");
         check_is_on_disk(directory.path()).expect("the sources are on a disk");
     }
 

@@ -1,11 +1,11 @@
-//! Runs servers that have etcd's API, such as Balsa and etcd, and measures them under load.
+//! Runs servers that implement etcd's API, such as Balsa and etcd, and benchmarks them.
 //!
-//! - [`process`]: node processes, single or as a cluster, that can be paused, killed and restarted;
-//! - [`client`]: a connection to one node;
-//! - [`load`]: many clients that call nodes, with latency and throughput;
-//! - [`compare`]: two programs under the same load, in one table.
+//! - [`process`]: node processes and clusters that can be paused, killed and restarted;
+//! - [`client`]: a minimal gRPC client;
+//! - [`load`]: a closed-loop load generator that measures latency and throughput;
+//! - [`compare`]: an A/B comparison of two servers under the same load.
 //!
-//! The binary `kvbench` runs loads and comparisons. The process tests of the node use the first two
+//! The `kvbench` binary runs loads and comparisons. The node's process tests use the first two
 //! modules.
 
 pub mod client;

@@ -1,7 +1,7 @@
 //! `kvbench`, the load generator.
 //!
-//! Exit codes: 0, the load ran and no call failed; 1, calls failed or a bound is not met; 2, the
-//! load could not run.
+//! Exit codes: 0 if the load ran and no call failed; 1 if calls failed or a bound was missed; 2 if
+//! the load could not run.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use bench::load::{self, Client, Limit, LoadError, Measure, Operation, Order, Pla
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
 
-/// Puts load on an etcd-compatible cluster, and compares two of them
+/// Benchmarks an etcd-compatible cluster, or compares Balsa with etcd
 #[derive(Debug, Parser)]
 #[command(name = "kvbench", version)]
 struct Cli {
@@ -27,7 +27,7 @@ enum Command {
     Put(LoadArgs),
     /// Read keys
     Get(GetArgs),
-    /// Start Balsa and etcd in turn, put the same load on both, and show the ratios
+    /// Start Balsa and etcd in turn, run the same loads on both, and show the ratios
     Compare(CompareArgs),
 }
 
@@ -38,40 +38,40 @@ fn main() -> ExitCode {
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("limit").required(true).args(["total", "duration"])))]
 struct LoadArgs {
-    /// The nodes, as host:port; the clients are distributed among them
+    /// The nodes, as host:port; clients are spread across them
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Whose use of connections and packets the clients have
+    /// The client library whose use of connections and packets to imitate
     #[arg(long, value_enum, default_value_t = Client::Go)]
     client: Client,
-    /// How many clients; each sends its next request after the answer to the last one
+    /// The number of concurrent clients, each with one request in flight
     #[arg(long, default_value_t = 1)]
     clients: usize,
-    /// How many clients share a connection; has no effect with --client rust
+    /// The number of clients per connection; has no effect with --client rust
     #[arg(long, default_value_t = 20)]
     clients_per_connection: usize,
-    /// End after this many calls
+    /// Stop after this many calls
     #[arg(long)]
     total: Option<u64>,
-    /// End after this many seconds
+    /// Stop after this many seconds
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     duration: Option<Duration>,
-    /// How many different keys
+    /// The number of distinct keys
     #[arg(long, default_value_t = 10_000)]
     key_space: u64,
-    /// In which order the keys are used
+    /// The order in which keys are used
     #[arg(long, value_enum, default_value_t = KeyOrder::Random)]
     order: KeyOrder,
-    /// The length of a key in bytes
+    /// The key size in bytes
     #[arg(long, default_value_t = 8)]
     key_size: usize,
-    /// The length of a value in bytes
+    /// The value size in bytes
     #[arg(long, default_value_t = 256)]
     val_size: usize,
-    /// How many seconds a call may take
+    /// The timeout of each call, in seconds
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "10")]
     timeout: Duration,
-    /// Processes whose CPU time per call is shown
+    /// Report the CPU time per call of these processes
     #[arg(long, value_delimiter = ',')]
     pids: Vec<u32>,
 }
@@ -80,32 +80,32 @@ struct LoadArgs {
 struct GetArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Linearizable reads (l) or serializable ones (s), as etcdctl calls them
+    /// Linearizable (l) or serializable (s) reads, as in etcdctl
     #[arg(long, value_enum, default_value_t = Consistency::L)]
     consistency: Consistency,
 }
 
 #[derive(Args, Debug)]
 struct CompareArgs {
-    /// The path of the program balsa
+    /// The path of the balsa binary
     #[arg(long, value_name = "PATH")]
     balsa: PathBuf,
-    /// The path of the program etcd
+    /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
-    /// The path of etcd's own load tool, benchmark; its loads are then added to the table
+    /// The path of etcd's benchmark tool, to add its loads to the table
     #[arg(long, value_name = "PATH")]
     benchmark: Option<PathBuf>,
-    /// How many nodes each has
+    /// The number of nodes per cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
-    /// How many rounds; each measures Balsa, etcd, etcd and Balsa, in this order
+    /// The number of rounds; each runs Balsa, etcd, etcd and Balsa, in that order
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
     rounds: u8,
-    /// How many seconds each load lasts, except those of benchmark, which has 60,000 calls
+    /// The duration of each load in seconds; the loads of benchmark make 60,000 calls instead
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "5")]
     duration: Duration,
-    /// The directory for the nodes' temporary data; must be on a disk, not in memory
+    /// The directory for the nodes' temporary data; must be on a disk, not on tmpfs
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
     /// Exit with code 1 if a bound is not met
@@ -130,7 +130,7 @@ impl Cli {
     fn run(self) -> ExitCode {
         let runtime = match runtime() {
             Ok(runtime) => runtime,
-            Err(error) => return fail(&format!("the threads cannot be started: {error}")),
+            Err(error) => return fail(&format!("cannot start the runtime: {error}")),
         };
         match self.command {
             Command::Put(args) => report(runtime.block_on(load::run(&args.plan(Operation::Put)))),
@@ -196,7 +196,7 @@ impl CompareArgs {
     }
 }
 
-/// One thread runs the whole load. On a machine that also runs the nodes, a second thread would
+/// The load runs on a single thread. If the nodes are on the same machine, a second thread would
 /// take CPU time from them.
 fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
@@ -206,7 +206,7 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     let number: f64 = text.parse().map_err(|error| format!("{error}"))?;
     match Duration::try_from_secs_f64(number) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
-        Ok(_) => Err("must be more than 0".into()),
+        Ok(_) => Err("must be greater than 0".into()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -223,7 +223,7 @@ fn finish(text: &str, is_success: bool) -> ExitCode {
     match writeln!(io::stdout().lock(), "{text}") {
         Ok(()) if is_success => ExitCode::SUCCESS,
         Ok(()) => ExitCode::from(1),
-        Err(error) => fail(&format!("the output cannot be written: {error}")),
+        Err(error) => fail(&format!("cannot write the output: {error}")),
     }
 }
 
@@ -244,8 +244,8 @@ mod tests {
     #[test]
     fn the_arguments_of_a_put_become_a_plan() {
         let line = "put --endpoints http://a:1,b:2 --clients 3 --total 9 --val-size 4 --pids 7,8";
-        let Command::Put(args) = parse(line).expect("is understood").command else {
-            panic!("is a put")
+        let Command::Put(args) = parse(line).expect("parse arguments").command else {
+            panic!("expected a put")
         };
         let plan = args.plan(Operation::Put);
         assert_eq!(plan.endpoints, ["a:1", "b:2"]);
@@ -257,8 +257,8 @@ mod tests {
     #[test]
     fn a_get_takes_a_duration_a_consistency_and_a_client() {
         let line = "get --duration 0.5 --consistency s --client rust";
-        let Command::Get(args) = parse(line).expect("is understood").command else {
-            panic!("is a get")
+        let Command::Get(args) = parse(line).expect("parse arguments").command else {
+            panic!("expected a get")
         };
         assert!(matches!(args.consistency, Consistency::S));
         let plan = args.load.plan(Operation::Get { serializable: true });
@@ -268,9 +268,9 @@ mod tests {
 
     #[test]
     fn wrong_arguments_are_rejected() {
-        assert!(parse("put").expect_err("has no end").contains("required"));
+        assert!(parse("put").expect_err("no limit").contains("required"));
         assert!(parse("put --total 1 --duration 1").is_err());
-        assert!(parse("put --duration 0").expect_err("no time").contains("more than 0"));
+        assert!(parse("put --duration 0").expect_err("zero duration").contains("than 0"));
         assert!(parse("put --duration -1").is_err());
         assert!(parse("put --total 1 --client c").expect_err("no such client").contains("rust"));
         assert!(parse("compare --balsa a").expect_err("no etcd").contains("--etcd"));

@@ -1,5 +1,5 @@
-//! Measures the speed of the simulator, in simulated seconds per second of CPU time. Other
-//! processes and the number of cores do not change the result.
+//! Measures the simulator's speed in simulated seconds per CPU second, which does not depend on the
+//! machine's load or core count.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::options::{LONG_CHAOS, Options};
 use crate::trace::Trace;
 use crate::world;
 
-/// What was measured over some seeds.
+/// Totals over a range of seeds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Speed {
     /// The simulated time of all runs.
     pub simulated: Duration,
     /// The CPU time that the runs took.
     pub cpu: Duration,
-    /// The requests of clients.
+    /// The number of client requests.
     pub operations: u64,
-    /// The requests that were served and acknowledged.
+    /// The number of acknowledged requests.
     pub acknowledged: u64,
 }
 
@@ -41,11 +41,11 @@ impl Speed {
     }
 }
 
-/// Runs the seeds from 1 to `seeds` on this thread.
+/// Runs seeds 1 to `seeds` on the current thread.
 ///
 /// # Errors
 ///
-/// If a seed fails. The measurement would be worthless.
+/// If a seed fails, which would invalidate the measurement.
 pub fn measure(seeds: u64, options: &Options) -> io::Result<Speed> {
     let mut speed = Speed::default();
     let began = thread_time();
@@ -68,19 +68,19 @@ fn thread_time() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// The goal, in simulated seconds per CPU second.
+/// The target speed, in simulated seconds per CPU second.
 const GOAL: f64 = 500.0;
 
 /// The arguments of `sim bench`.
 #[derive(Debug, clap::Args)]
 pub struct BenchArgs {
-    /// The number of seeds for each measurement. Each seed runs for five simulated minutes.
+    /// Seeds per measurement. Each seed runs for five simulated minutes.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
 }
 
 impl BenchArgs {
-    /// Measures the speed, and prints it. Returns `true` (success) even if the goal is missed.
+    /// Measures and prints the speed. Returns `true` (success) even if the target is missed.
     ///
     /// # Errors
     ///
@@ -90,18 +90,17 @@ impl BenchArgs {
         let all_faults = Options { nodes: Some(3), learners: Some(0), ..defaults };
         let only_network = Options { faults: Some(Vec::new()), ..all_faults.clone() };
         writeln!(out, "three nodes, {} seeds of 5 minutes, CPU time of one thread", self.seeds)?;
-        for (name, options) in [("only network errors", only_network), ("all faults", all_faults)] {
+        for (name, options) in [("network errors only", only_network), ("all faults", all_faults)] {
             let speed = measure(self.seeds, &options)?;
             writeln!(
                 out,
-                "{name:<28} {:>6.0} simulated seconds a second, {:.0} operations a simulated \
-                 second, {:.0} of them acknowledged",
+                "{name:<28} {:>6.0} simulated s per CPU s, {:.0} ops per simulated s, {:.0} acknowledged",
                 speed.seconds_per_second(),
                 speed.operations_per_second(),
                 speed.acknowledged_per_second()
             )?;
         }
-        writeln!(out, "the goal is {GOAL:.0} simulated seconds a second")?;
+        writeln!(out, "the target is {GOAL:.0} simulated s per CPU s")?;
         Ok(true)
     }
 }
@@ -113,7 +112,7 @@ mod tests {
     #[test]
     fn the_measured_speed_is_plausible() {
         let options = Options::default().with_chaos(Duration::from_secs(10));
-        let speed = measure(2, &options).expect("the seeds pass");
+        let speed = measure(2, &options).expect("seeds should pass");
         assert!(speed.simulated >= Duration::from_secs(20), "{speed:?}");
         assert!(speed.cpu > Duration::ZERO && speed.acknowledged > 0, "{speed:?}");
         assert!(speed.acknowledged <= speed.operations, "{speed:?}");

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line interface.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::shrink::shrink;
 use crate::trace::{Line, Trace};
 use crate::{explore, world};
 
-/// Simulates whole clusters of the real code, each from one seed.
+/// Deterministic simulation of whole clusters, running the production code.
 #[derive(Debug, Parser)]
 #[command(name = "sim", version, about)]
 pub struct Cli {
@@ -38,11 +38,11 @@ enum Command {
     Replay(ReplayArgs),
     /// Shrink the run of a failing seed, and print the end of its trace.
     Shrink(ShrinkArgs),
-    /// Measure how much simulated time a CPU second covers.
+    /// Measure simulated seconds per CPU second.
     Bench(BenchArgs),
-    /// Explore all states of small clusters, within bounds.
+    /// Model-check the Raft core: explore the bounded state space of small clusters.
     Explore(explore::cli::Explore),
-    /// Plant each known bug, and print the seed on which its property finds it.
+    /// Plant each known bug and print the first seed that catches it.
     #[cfg(feature = "planted-bugs")]
     Bugs(BugsArgs),
     /// Plant each known bug. Needs a build with `--features planted-bugs`.
@@ -50,50 +50,50 @@ enum Command {
     Bugs,
 }
 
-/// The options of a run. What is not given is drawn from the seed or has a default.
+/// Options shared by all commands. An omitted option is derived from the seed or has a default.
 #[derive(Debug, Args)]
 struct SharedArgs {
-    /// Let faults happen for so many minutes.
+    /// Inject faults for this many minutes.
     #[arg(long, default_value_t = LONG_CHAOS.as_secs_f64() / 60.0, value_parser = minutes)]
     minutes: f64,
-    /// Let faults happen for only 6 to 30 seconds.
+    /// Inject faults for only 6 to 30 seconds.
     #[arg(long, conflicts_with = "minutes")]
     short: bool,
-    /// Start with so many voters.
+    /// The initial number of voters.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: Option<u64>,
-    /// Start with so many learners.
+    /// The initial number of learners.
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=7))]
     learners: Option<u64>,
     /// The number of clients.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
     clients: Option<u64>,
-    /// The requests of all clients per second.
+    /// The total request rate of all clients.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     requests_per_second: Option<u64>,
-    /// Let only these faults of the seed happen, by their numbers: "3,7-9", or "none".
+    /// Inject only these faults of the seed's plan: "3,7-9", or "none".
     #[arg(long, value_parser = Numbers::read)]
     faults: Option<Numbers>,
-    /// The longest time between two faults, and after the last one, in seconds.
+    /// The maximum time between two faults, and after the last one, in seconds.
     #[arg(long, value_parser = seconds)]
     gap: Option<f64>,
-    /// Draw other random numbers for time and network, with the same faults and requests. Each
-    /// number selects another variant; 0 is the run of the seed itself.
+    /// Reseed timing and network, keeping the same faults and requests. Variant 0 is the seed's
+    /// original run.
     #[arg(long, default_value_t = 0)]
     variant: u64,
-    /// Run with all limits at their minimum: batches, windows and queues of one, and a snapshot
+    /// Set all limits to their minimum: batches, windows and queues of size one, and a snapshot
     /// every third entry.
     #[arg(long)]
     least_limits: bool,
-    /// Plant a known bug, to see it found.
+    /// Plant a known bug, to verify that it is caught.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, value_parser = crate::mutation::by_name)]
     mutation: Option<&'static crate::mutation::Mutation>,
-    /// Check only this property, not the one that is to find the bug.
+    /// Check only this property instead of the one expected to catch the bug.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, requires = "mutation", value_parser = crate::mutation::property_by_name)]
     property: Option<&'static str>,
-    /// Count broken invariants of the core and continue.
+    /// Count failed assertions in the Raft core instead of panicking.
     #[cfg(feature = "planted-bugs")]
     #[arg(long)]
     count_broken_invariants: bool,
@@ -133,7 +133,7 @@ impl SharedArgs {
     }
 }
 
-/// A list of numbers. It needs a type of its own, since clap takes a `Vec` for a repeated flag.
+/// A list of numbers. This is a newtype because clap treats a `Vec` as a repeated flag.
 #[derive(Clone, Debug)]
 struct Numbers(Vec<u32>);
 
@@ -193,7 +193,7 @@ fn print_failure(report: &Report, options: &Options, out: &mut impl Write) -> io
     writeln!(out, "  replay it with: sim replay {}{}", report.seed, options.flags())
 }
 
-/// The number of seeds between two lines of progress.
+/// The number of seeds between two progress lines.
 const PROGRESS_SEEDS: u64 = 20;
 
 #[derive(Debug, clap::Args)]
@@ -204,11 +204,10 @@ struct RunArgs {
     /// The number of seeds.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// The number of threads. The default is the number of cores. The output does not depend on
-    /// it.
+    /// The number of threads (default: one per core). Does not affect the output.
     #[arg(long)]
     jobs: Option<usize>,
-    /// Continue after a seed that failed.
+    /// Continue after a seed fails.
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
@@ -253,14 +252,13 @@ fn print_summary(summary: &Summary, out: &mut impl Write) -> io::Result<()> {
         let names: Vec<&str> = counters.iter().map(|counter| counter.label()).collect();
         writeln!(
             out,
-            "the seeds {first} to {last} never saw: {}; a fault that never happens is not \
-             tested, so change the frequencies of the faults",
+            "seeds {first} to {last} never hit these counters: {}; adjust the fault weights",
             names.join(", ")
         )?;
     }
     writeln!(
         out,
-        "{} operations acknowledged in the median seed, {} simulated seconds in all",
+        "{} operations acknowledged in the median seed, {} simulated seconds in total",
         summary.median_acknowledged(),
         summary.simulated.as_secs()
     )?;
@@ -274,14 +272,13 @@ fn print_summary(summary: &Summary, out: &mut impl Write) -> io::Result<()> {
 struct ReplayArgs {
     /// The seed.
     seed: u64,
-    /// Print only what happens up to this simulated second.
+    /// Print only the steps up to this simulated second.
     #[arg(long, value_parser = seconds)]
     until: Option<f64>,
-    /// Print only what happens at this node. Its name is the one in the trace: n3, n1f.
+    /// Print only the steps of this node, named as in the trace: n3, n1f.
     #[arg(long, value_parser = node)]
     node: Option<NodeId>,
-    /// Print each step as a JSON object on one line, and the reason of a failure to standard
-    /// error.
+    /// Print each step as one line of JSON. A failure is reported on standard error.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -311,7 +308,7 @@ impl ReplayArgs {
             return Err(error);
         }
         if let Some(node) = node.filter(|_| printed.get() == 0) {
-            eprintln!("sim: the trace has no step of {node}; check the name of the node");
+            eprintln!("sim: the trace has no steps of {node}; check the node name");
         }
         match (&report.failure, json) {
             (Some(_), true) => print_failure(&report, &options, &mut io::stderr())?,
@@ -336,22 +333,22 @@ fn print(line: &Line<'_>, json: bool) -> io::Result<()> {
     }
 }
 
-/// Parses the name of a node as it is in a trace. The digits are hexadecimal.
+/// Parses a node name as printed in a trace. The digits are hexadecimal.
 fn node(text: &str) -> Result<NodeId, String> {
     let id = text.strip_prefix('n').and_then(|digits| u64::from_str_radix(digits, 16).ok());
     id.map(NodeId).ok_or_else(|| "use a name from the trace, such as n3 or n1f".to_owned())
 }
 
-/// By default shrinking takes as long as this many runs of the seed.
+/// The default shrinking budget, as a multiple of the original run's length.
 const SHRINKING_EFFORT: u64 = 100;
-/// The number of lines that are printed from the end of a shrunk trace.
+/// The number of lines printed from the end of a shrunk trace.
 const PRINTED_LINES: usize = 60;
 
 #[derive(Debug, clap::Args)]
 struct ShrinkArgs {
     /// The seed.
     seed: u64,
-    /// Shrink for as long as this many runs of the seed take.
+    /// The shrinking budget, as a multiple of the original run's length.
     #[arg(long, default_value_t = SHRINKING_EFFORT)]
     effort: u64,
     #[command(flatten)]
@@ -372,7 +369,7 @@ fn print_shrunk(
     effort: u64,
     out: &mut impl Write,
 ) -> io::Result<bool> {
-    eprintln!("sim: shrinking the run of seed {seed}, for as long as {effort} runs take");
+    eprintln!("sim: shrinking seed {seed} with a budget of {effort} runs");
     let Some(shrunk) = shrink(seed, options, effort) else {
         writeln!(out, "seed {seed} passes: there is nothing to shrink")?;
         return Ok(false);
@@ -407,17 +404,16 @@ fn end_of_trace(seed: u64, options: &Options) -> VecDeque<String> {
 #[cfg(feature = "planted-bugs")]
 #[derive(Debug, clap::Args)]
 struct BugsArgs {
-    /// The number of seeds to try for each bug, from 1 on.
+    /// The number of seeds to try for each bug, starting at 1.
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// Plant only this bug.
     #[arg(long, value_parser = mutation::by_name)]
     only: Option<&'static Mutation>,
-    /// The number of threads. The default is the number of cores. The output does not depend on
-    /// it.
+    /// The number of threads (default: one per core). Does not affect the output.
     #[arg(long)]
     jobs: Option<usize>,
-    /// Shrink the runs that found the bugs, and print how much is left.
+    /// Shrink the runs that caught the bugs, and print their remaining length.
     #[arg(long)]
     shrink: bool,
 }
@@ -472,7 +468,7 @@ mod tests {
         ] {
             let line = format!("sim replay 7 {flags}");
             let Command::Replay(args) =
-                Cli::try_parse_from(line.split_whitespace()).expect("the line can be read").command
+                Cli::try_parse_from(line.split_whitespace()).expect("parse the flags").command
             else {
                 panic!("{line} is not a replay");
             };

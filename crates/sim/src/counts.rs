@@ -1,20 +1,20 @@
-//! Counters of what happened in a run. A fault that never happened was not tested.
+//! Coverage counters. A fault that was never injected was not tested.
 
 use std::fmt;
 
 macro_rules! counters {
     ($($variant:ident $label:literal),* $(,)?) => {
-        /// What a counter counts.
+        /// A kind of event that is counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Counter {
             $(#[doc = $label] $variant),*
         }
 
         impl Counter {
-            /// All counters, in the order in which they are printed.
+            /// All counters, in print order.
             pub const ALL: &'static [Counter] = &[$(Counter::$variant),*];
 
-            /// What it counts, as it is printed.
+            /// The counter's label in the summary.
             pub fn label(self) -> &'static str {
                 match self {
                     $(Counter::$variant => $label),*
@@ -27,21 +27,21 @@ macro_rules! counters {
 counters! {
     FrameLost "frames lost",
     FrameDuplicated "frames duplicated",
-    ForwardDuplicated "forwarded writes and answers to them duplicated",
+    ForwardDuplicated "forwarded writes and their responses duplicated",
     FrameReordered "frames reordered",
-    FrameDamaged "frames damaged",
-    LinkClogged "links clogged, so that frames are held back for a while",
+    FrameDamaged "frames corrupted",
+    LinkClogged "links clogged",
     LinkSlow "links slowed down",
     LinkCutOneWay "links cut one way",
     LinkCutBothWays "links cut both ways",
     Partition "partitions into groups",
     NodeIsolated "nodes isolated",
     Heal "network heals",
-    PeerGone "reports that a peer's process has ended",
-    FalsePeerGone "wrong reports that a peer's process has ended",
+    PeerGone "peer-gone notifications",
+    FalsePeerGone "false peer-gone notifications",
     LeaderDeposed "leaders deposed without their knowledge",
     TriggeredFault "faults timed to a critical moment, such as an election",
-    PeerUnreachable "reports that a stream to a peer broke",
+    PeerUnreachable "peer-unreachable notifications",
     SnapshotStreamBroken "snapshot streams broken",
     Kill "processes killed",
     KillAll "all processes killed at once",
@@ -50,43 +50,43 @@ counters! {
     CrashInRun "crashes while a worker ran",
     WritesLost "files that lost all unsynced writes in a power loss",
     WritesTorn "files whose unsynced writes were torn or reordered",
-    CutOffGroup "unsynced groups cut off at a start",
+    CutOffGroup "unsynced groups truncated during recovery",
     Restart "restarts",
     Pause "pauses",
     SlowDisk "slow disks",
-    SlowReads "disks slow to read",
-    StateHangs "state machines that hung",
+    SlowReads "disks with slow reads",
+    StateHangs "apply stalls",
     DiskError "disk errors",
-    ReadError "errors of reads from a disk",
+    ReadError "disk read errors",
     DiskFull "disks filled up",
-    DiskFullDeath "processes ended by a full disk",
-    DiskDamaged "disks damaged at rest",
-    SnapshotDamaged "snapshots damaged at rest",
-    DamageRead "damaged snapshots that were not sent",
-    DamageRejected "damaged disks rejected at a start",
+    DiskFullDeath "processes crashed by a full disk",
+    DiskDamaged "logs corrupted at rest",
+    SnapshotDamaged "snapshots corrupted at rest",
+    DamageRead "corrupt snapshots that were not sent",
+    DamageRejected "corrupt disks rejected at startup",
     DiskWiped "disks wiped",
     WipedRejectedStart "wiped nodes that did not start, because a peer knew them",
     WipedRejected "wiped nodes rejected by handshake",
     RemovedRejected "removed nodes rejected by handshake",
     LostReplaced "nodes replaced after they lost their disk",
-    ClockJump "clocks that jumped",
+    ClockJump "clock jumps",
     MajorityHealed "runs in which only a majority was healed",
-    LeftDead "nodes left dead for good",
-    LeftFull "nodes left with a full disk for good",
-    LeftHanging "nodes left with a state machine that hangs for good",
-    LeftCutOff "nodes left cut off for good, in one or both directions",
-    LinkLeftDown "links left down for good",
+    LeftDead "nodes left dead",
+    LeftFull "nodes left with a full disk",
+    LeftHanging "nodes left with apply stalled",
+    LeftCutOff "nodes left partitioned, in one or both directions",
+    LinkLeftDown "links left down",
     Campaign "campaigns",
     LeaderElected "leaders elected",
-    LeaderByPeerGone "leaders elected after a report that a peer's process has ended",
+    LeaderByPeerGone "leaders elected after a peer-gone notification",
     Truncation "logs truncated",
     ReplacedInFlight "entries replaced by a later write of the same group",
     PersistedReplaced "syncs of entries that were replaced meanwhile",
-    StaleFetch "reads of old entries that ended too late and were ignored",
-    InstallBehindEntries "states replaced after later entries were synced",
+    StaleFetch "stale fetches of old entries ignored",
+    InstallBehindEntries "snapshots applied after later entries were synced",
     CrashWhileJoint "crashes during a joint membership",
-    CrashWhileInstalling "crashes in the middle of an installation",
-    ReplacedUnderWrites "replacements of members begun before earlier entries were committed",
+    CrashWhileInstalling "crashes during a snapshot installation",
+    ReplacedUnderWrites "member replacements begun with earlier entries uncommitted",
     LateTimeoutNow "late TimeoutNow messages",
     SnapshotTaken "snapshots taken",
     SnapshotInstalled "snapshots installed",
@@ -98,44 +98,44 @@ counters! {
     LearnerPromoted "learners promoted",
     MemberRemoved "members removed",
     MemberReplaced "members replaced",
-    LeaderRemoved "leaders that were requested to remove themselves",
+    LeaderRemoved "leaders asked to remove themselves",
     NodeJoined "nodes started with an empty log",
     ChangeDone "membership changes reported as done",
-    ChangeFailed "membership changes answered with an error",
-    TransferDone "leadership transfers done",
-    TransferFailed "leadership transfers answered with an error",
-    LastChange "membership changes done at the end",
-    LastTransfer "leadership transfers done at the end",
-    LastTransferTimedOut "leadership transfers to a dead voter that timed out at the end",
-    Operation "requests of clients",
+    ChangeFailed "membership changes that failed",
+    TransferDone "leader transfers completed",
+    TransferFailed "leader transfers that failed",
+    LastChange "membership changes completed after recovery",
+    LastTransfer "leader transfers completed after recovery",
+    LastTransferTimedOut "leader transfers to a dead voter that timed out after recovery",
+    Operation "client requests",
     Retried "requests retried after a rejection",
     WriteAcknowledged "writes acknowledged",
     WriteForwarded "writes acknowledged by followers",
     WriteUnknown "writes of unknown outcome",
     WriteRejected "writes rejected",
     WriteNoSpace "writes rejected because disk space was low",
-    WriteDeclined "writes that the store answered with another error",
+    WriteDeclined "writes that failed with another store error",
     AlarmRaised "alarms raised",
     AlarmCleared "alarms cleared",
-    UserPermitted "requests of users that were permitted",
-    UserRejected "requests of users that a node rejected at once",
-    UserRejectedInLog "writes of users that were permitted when proposed, but not when applied",
+    UserPermitted "user requests authorized",
+    UserRejected "user requests denied before they were proposed",
+    UserRejectedInLog "user writes authorized when proposed but denied when applied",
     LeaseGranted "leases granted",
     LeaseRenewed "leases renewed",
     LeaseExpired "leases expired",
     LeaseClockTicked "ticks of the replicated clock for leases with a long TTL",
-    LeaseRenewedPaused "leases renewed at a leader that was paused for longer than they last",
+    LeaseRenewedPaused "leases renewed at a leader that was paused past their TTL",
     WatchOpened "watches opened",
-    WatchContinued "watches continued on another connection",
+    WatchContinued "watches resumed on another connection",
     WatchedEvent "events returned to watches",
-    WatchHistory "reads of history for watches",
+    WatchHistory "history reads for watches",
     WatchProgress "notifications of the progress of watches",
     WatchCompacted "watches ended by a compaction",
     ReadOnLeader "reads served by leaders",
     ReadOnFollower "reads served by followers",
     ReadSerializable "serializable reads served",
     ReadFailed "reads rejected",
-    ReadDeclined "reads that the store answered with an error",
+    ReadDeclined "reads that failed with a store error",
     Compaction "compactions",
     AutoCompaction "automatic compactions by leaders",
     HashCompared "state hashes taken",
@@ -154,12 +154,12 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// Adds 1.
+    /// Increments a counter.
     pub fn add(&mut self, counter: Counter) {
         self.add_many(counter, 1);
     }
 
-    /// Adds a number.
+    /// Adds `number` to a counter.
     pub fn add_many(&mut self, counter: Counter, number: u64) {
         self.numbers[counter as usize] += number;
     }
@@ -169,7 +169,7 @@ impl Counts {
         self.numbers[counter as usize]
     }
 
-    /// The number of operations that were acknowledged, reads included.
+    /// The number of acknowledged operations, including reads.
     pub fn acknowledged(&self) -> u64 {
         let counters = [
             Counter::WriteAcknowledged,
@@ -180,14 +180,14 @@ impl Counts {
         counters.into_iter().map(|counter| self.get(counter)).sum()
     }
 
-    /// Adds all values of another set.
+    /// Adds each counter of `other` to this set.
     pub fn merge(&mut self, other: &Counts) {
         for (mine, theirs) in self.numbers.iter_mut().zip(&other.numbers) {
             *mine += theirs;
         }
     }
 
-    /// The counters that are zero.
+    /// The counters that are still zero.
     pub fn missing(&self) -> Vec<Counter> {
         Counter::ALL.iter().copied().filter(|counter| self.get(*counter) == 0).collect()
     }

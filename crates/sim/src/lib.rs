@@ -1,30 +1,34 @@
-//! A deterministic simulator of whole clusters.
+//! Deterministic simulation testing of whole clusters.
 //!
-//! It runs the real code: the Raft core, the driver, the log on files, the snapshots, the
-//! key-value store and the codec of the messages between nodes. Time, network, disks, clients
-//! and faults are simulated and drawn from a seed. The same seed gives the same history, to the
-//! last byte, on each machine.
+//! The simulator runs the production code: the Raft core, the driver, the file-based log, the
+//! snapshots, the key-value store and the wire codec. Time, network, disks, clients and injected
+//! faults are simulated and derived from a seed. A seed produces the same history, byte for byte,
+//! on every machine.
 //!
 //! ```text
 //!   seed ─▶ world ── events, frames, faults ──▶ nodes (driver, log, store)
 //!             │                                    │
-//!             │◀── writes to disks, sent frames, answers to clients
+//!            │◀── disk writes, sent frames, client responses
 //!             ▼
-//!           checks ── the first violated property makes the seed fail
+//!          checks ── the first violated invariant fails the seed
 //! ```
 //!
-//! | module | content |
+//! | module | contents |
 //! |---|---|
-//! | [`world`] | the event loop, and all that it simulates |
+//! | [`world`] | the event loop, the nemesis that injects faults, and the simulated clients |
 //! | [`node`] | a process and its disks |
-//! | [`network`], [`faults`], [`workload`] | delays and losses, faults, requests of clients |
-//! | [`checks`], [`linearizability`] | the properties that must hold |
-//! | [`rng`], [`queue`], [`trace`], [`counts`] | random numbers, the event queue, the record of a run |
-//! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | runs of many seeds, and their results |
-//! | [`explore`] | an exhaustive check of the Raft core |
+//! | [`network`], [`faults`] | message delay and loss; the fault plan |
+//! | [`workload`], [`admin`] | client requests; operator requests |
+//! | [`checks`], [`linearizability`] | the safety invariants |
+//! | [`rng`], [`queue`], [`trace`], [`counts`] | seeded RNG, event queue, trace, coverage counters |
+//! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running seeds and reporting results |
+//! | [`explore`] | a bounded model checker for the Raft core |
 //!
-//! `sim run` runs seeds, `sim replay SEED` prints the trace of one, and `sim shrink SEED` reduces
-//! a failing run to a short one.
+//! A run has two phases. During the *chaos phase* faults are injected. During the *recovery phase*
+//! the cluster must prove its liveness. Safety is checked throughout.
+//!
+//! `sim run` runs seeds, `sim replay SEED` prints the trace of one seed, and `sim shrink SEED`
+//! shrinks a failing run to a short one.
 
 pub mod admin;
 pub mod bench;

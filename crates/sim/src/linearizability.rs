@@ -1,13 +1,12 @@
 //! A linearizability checker (Herlihy and Wing, 1990).
 //!
-//! A history is linearizable if its operations can be put in one order in which each takes
-//! effect between its start and its end, and each read returns the latest write.
+//! A history is linearizable if its operations have a total order in which each takes effect
+//! between its invocation and its response, and each read returns the latest write.
 //!
-//! The checker knows registers: keys that are written, deleted and read one at a time. A
-//! history is linearizable if and only if the history of each key is (Herlihy and Wing call
-//! this locality; Horn and Kroening, 2015, P-compositionality). So each key is checked alone,
-//! and the cost depends on the number of concurrent operations on one key, not on the length
-//! of the history.
+//! The model is a set of registers: keys that are written, deleted and read one at a time. A
+//! history is linearizable if and only if each key's subhistory is (locality in Herlihy and Wing;
+//! P-compositionality in Horn and Kroening, 2015). Keys are therefore checked independently, and
+//! the cost depends on the concurrency per key, not on the length of the history.
 //!
 //! ```text
 //!   write 1   ├────────┤
@@ -16,28 +15,28 @@
 //!   read 2                       ├──┤   not linearizable: nothing writes 2 after 1
 //! ```
 //!
-//! The checker goes through the starts and ends in order. It keeps all states that the key may
-//! be in, each with the open operations that have already taken effect (just-in-time
-//! linearization: Lowe, 2017). An operation must have taken effect when it ends. States in
-//! which it cannot are dropped. If no state is left, the history is not linearizable.
+//! The checker processes invocations and responses in time order. It tracks every state the key may
+//! be in, along with the pending operations that have already taken effect in that state
+//! (just-in-time linearization: Lowe, 2017). An operation must have taken effect by the time of its
+//! response, and states in which it cannot have are pruned. If no state remains, the history is not
+//! linearizable.
 //!
-//! A write without an answer may take effect at any time after its start, or never. This is
-//! exact for writes of unique values. Deletions cannot be distinguished, so a deletion without an
-//! answer may take effect any number of times. Each reported violation is real, but some
-//! violations that involve such deletions are missed.
+//! An indeterminate write, one without a response, may take effect at any time after its
+//! invocation, or never. This is exact for writes of unique values. Deletes are indistinguishable,
+//! so an indeterminate delete is allowed to take effect any number of times. There are thus no
+//! false positives, but some violations that involve such deletes are missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// One operation of a client on one key. Times are in any unit, from one clock.
+/// A client operation on one key. Times may be in any unit, but must come from one clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<K, V> {
     /// The key.
     pub key: K,
     /// When the client sent the request.
     pub began: u64,
-    /// When the client got the answer, or `None` if it got none. Leave out reads without an
-    /// answer.
+    /// When the client got the response, or `None` if it never did. Omit reads without a response.
     pub ended: Option<u64>,
     /// What the operation did.
     pub action: Action<V>,
@@ -57,7 +56,7 @@ pub enum Action<V> {
 pub struct NotLinearizable<K, V> {
     /// The key.
     pub key: K,
-    /// The operation at whose end no state was left.
+    /// The operation whose response left no possible state.
     pub operation: Operation<K, V>,
     /// The values that the key could have had at that moment.
     pub possible: Vec<Option<V>>,
@@ -79,7 +78,7 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Display for NotLinearizable<K, V> {
 ///
 /// # Errors
 ///
-/// The first key that is not linearizable, and the first operation on it that shows this.
+/// The first key that is not linearizable, and the first operation that proves it.
 pub fn check<K, V>(
     history: impl IntoIterator<Item = Operation<K, V>>,
 ) -> Result<(), NotLinearizable<K, V>>
@@ -94,28 +93,28 @@ where
     keys.into_values().try_for_each(|operations| check_key(&operations))
 }
 
-/// A state that the key may be in: its value, and the open operations that have taken effect.
+/// A possible state of the key: its value, and the pending operations that have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State<V> {
     value: Option<V>,
     done: BTreeSet<usize>,
 }
 
-/// The history of one key, and the possible states at the current point of it.
+/// The history of one key, and its possible states at the current point.
 ///
-/// Unique values keep the number of states small. An open read of the current value takes effect
-/// immediately, since it changes nothing. A write whose value no open or later read returns takes
-/// effect just before the next write, where no read can see it. A value that a read has yet to
-/// return is not overwritten, since it could not come back.
+/// Unique values keep the state space small. A pending read of the current value takes effect
+/// immediately, since it changes nothing. A write whose value no pending or later read returns
+/// takes effect just before the next write, where no read can see it. A value that a read has yet
+/// to return is never overwritten, since it could not come back.
 struct Key<'a, K, V> {
     operations: &'a [Operation<K, V>],
-    /// Operations that have started and not ended.
+    /// The pending operations.
     open: BTreeSet<usize>,
-    /// For each value, the reads of it that have not ended.
+    /// For each value, the reads that return it and have not completed.
     unread: BTreeMap<V, BTreeSet<usize>>,
-    /// The writes without an answer, by value.
+    /// The indeterminate writes, by value.
     unanswered_writes: BTreeMap<V, usize>,
-    /// A deletion without an answer has started. It may take effect at any time.
+    /// An indeterminate delete has been invoked, and may take effect at any time.
     may_be_deleted: bool,
     states: BTreeSet<State<V>>,
 }
@@ -148,9 +147,9 @@ fn check_key<K: Clone, V: Copy + Ord>(
 }
 
 impl<K, V: Copy + Ord> Key<'_, K, V> {
-    /// Starts (`false`) and ends (`true`) in the order of their times. Starts come first at equal
-    /// times, since the times do not show the order. A write without an answer is included only
-    /// if a read returned its value. Otherwise it need not have happened.
+    /// Invocations (`false`) and responses (`true`) in time order. On a tie invocations come first,
+    /// because the real order is unknown. An indeterminate write is included only if a read
+    /// returned its value; otherwise it need not have happened.
     fn events(&self) -> Vec<(usize, bool)> {
         let mut events = Vec::new();
         for (number, operation) in self.operations.iter().enumerate() {
@@ -211,7 +210,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         Ok(())
     }
 
-    /// A write without an answer can be forgotten after the last read of its value.
+    /// An indeterminate write can be forgotten after the last read of its value.
     fn note_read(&mut self, number: usize, value: V) {
         let Some(unread) = self.unread.get_mut(&value) else { return };
         unread.remove(&number);
@@ -228,7 +227,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         }
     }
 
-    /// The states that can follow, on the way to the effect of the operation that ends.
+    /// The successors of `state` in the search for one in which `ending` has taken effect.
     fn successors(&self, state: &State<V>, ending: usize) -> Vec<State<V>> {
         if state.value.is_some_and(|value| self.is_awaited(value, state)) {
             return Vec::new();
@@ -240,7 +239,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         if self.may_be_deleted && state.value.is_some() {
             add_state(None, state.done.clone());
         }
-        // The open writes whose effect a read may see, and those whose effect no read sees.
+        // Split the pending writes by whether a read may observe them.
         let (seen, unseen): (Vec<usize>, Vec<usize>) = self
             .open
             .iter()
@@ -254,8 +253,8 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
             seen.into_iter().chain(unseen.iter().copied().filter(|number| *number == ending));
         for number in candidates {
             let Action::Write(value) = self.operations[number].action else { continue };
-            // Some deletions may take effect unseen before this write. It is enough to try those
-            // that end first.
+            // Some deletes may take effect, unobserved, before this write. It is enough to try the
+            // ones that complete first.
             for absorbed in 0..=deletions.len() {
                 let mut done = state.done.clone();
                 done.extend(&unseen);
@@ -286,7 +285,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
             .is_some_and(|reads| reads.iter().any(|read| !state.done.contains(read)))
     }
 
-    /// The same state after all open reads of its value.
+    /// Lets all pending reads of the state's value take effect.
     fn with_reads(&self, mut state: State<V>) -> State<V> {
         let read = Action::Read(state.value);
         let reads = self.open.iter().filter(|number| self.operations[**number].action == read);
@@ -302,7 +301,7 @@ mod tests {
 
     type Op = Operation<u8, u64>;
 
-    /// An operation from `began` to `ended`. An end of 0 means that the client got no answer.
+    /// An operation from `began` to `ended`. An end of 0 means that there was no response.
     fn op(key: u8, began: u64, ended: u64, action: Action<u64>) -> Op {
         Operation { key, began, ended: (ended > 0).then_some(ended), action }
     }
@@ -345,7 +344,7 @@ mod tests {
         let again = [get(5, 6, 1), put(7, 8, 2), get(9, 10, 2), get(11, 12, 1)];
         let history: Vec<Op> = std::iter::once(unanswered.clone()).chain(again).collect();
         assert!(!is_good(&history));
-        assert!(!is_good(&[put(9, 0, 1), get(5, 6, 1)]), "it had not begun");
+        assert!(!is_good(&[put(9, 0, 1), get(5, 6, 1)]), "the write was invoked after the read");
     }
 
     #[test]
@@ -410,8 +409,7 @@ mod tests {
         }
     }
 
-    /// Whether the operations in `rest` are possible in some order, if the key has this value
-    /// before them.
+    /// Brute-force oracle: whether some order of `rest` is valid, starting from `value`.
     fn by_all_orders(value: Option<u64>, rest: &[Op]) -> bool {
         rest.iter().all(|op| op.ended.is_none())
             || rest.iter().enumerate().any(|(position, op)| {

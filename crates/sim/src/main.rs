@@ -1,4 +1,4 @@
-//! The simulator's binary.
+//! The `sim` binary.
 
 use std::io::{self, ErrorKind};
 use std::process::ExitCode;
@@ -7,15 +7,15 @@ use clap::Parser;
 use mimalloc::MiMalloc;
 use sim::cli::Cli;
 
-/// Events and frames are many small allocations. With the system's allocator they took a sixth of
-/// a run's time.
+/// Events and frames cause many small allocations, which took a sixth of the run time with the
+/// system allocator.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     match Cli::parse().run(&mut io::stdout().lock()) {
         Ok(code) => code,
-        // The reader of the output has closed the pipe.
+        // The consumer closed the pipe, as `head` does.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("sim: cannot write the output: {error}");

@@ -1,28 +1,28 @@
-//! The network between the nodes.
+//! The simulated network.
 //!
-//! Each ordered pair of nodes has a link with random delays. Frames on it may be lost or
-//! duplicated. A cut link loses all frames. The sender gets no error, but its transport reports
-//! the peer as unreachable after a while.
+//! Each ordered pair of nodes has a link with random delays, which may drop or duplicate frames. A
+//! cut link drops all frames. The sender gets no error, but its transport eventually reports the
+//! peer as unreachable.
 //!
-//! A link has three lanes, for three kinds of frames. They differ in what can happen to a frame:
+//! A link has one lane for each of three kinds of frames, with different failure modes:
 //!
 //! ```text
 //!   lane      carries                   lost  duplicated  reordered  cut
-//!   Raft      messages of the protocol  yes   yes         yes        yes
+//!  Raft      Raft messages             yes   yes         yes        yes
 //!   Forward   forwarded writes          yes   yes         yes        yes
-//!   Snapshot  the chunks of a snapshot  the whole stream breaks      yes
+//!  Snapshot  snapshot chunks           the whole stream breaks      yes
 //! ```
 //!
-//! A slow link adds the same time to the delay of each frame. A clogged link holds all frames back
-//! and delivers them together when it is free again.
+//! A slow link adds a fixed latency to every frame. A clogged link holds all frames back and
+//! delivers them in a burst when it clears.
 //!
-//! On each lane a bit may flip. The receiver must notice that. It then closes the connection, so
-//! the frame is lost and both ends notice it.
+//! A bit may flip on any lane. The receiver must detect the corruption and close the connection, so
+//! the frame is lost and both ends notice.
 //!
-//! For messages of the protocol the network is worse than any real connection, since the
-//! protocol must tolerate that. The same holds for forwarded writes, which a node must accept only
-//! once. A duplicate of a forwarded write reaches the same process as the original or none, since
-//! a connection ends with the process.
+//! Raft messages see a network worse than any real connection, because the protocol must tolerate
+//! it. So do forwarded writes, which a node must accept at most once. A duplicate of a forwarded
+//! write reaches either the same process as the original or none, because a connection does not
+//! outlive its process.
 
 use std::collections::BTreeMap;
 
@@ -30,31 +30,31 @@ use raft_core::{NodeId, Time};
 
 use crate::rng::Rng;
 
-/// A part of a link, for one kind of frames.
+/// The part of a link that carries one kind of frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Messages of the protocol. They may be lost, duplicated and reordered.
+    /// Raft messages. They may be lost, duplicated and reordered.
     Raft,
-    /// Writes that a follower forwards to the leader, and the answers. As [`Lane::Raft`], but a
-    /// duplicate reaches the same process as the original, or none.
+    /// Writes that a follower forwards to the leader, and their responses. Like [`Lane::Raft`], but
+    /// a duplicate reaches either the same process as the original or none.
     Forward,
-    /// The chunks of a snapshot. They arrive in order until the stream breaks.
+    /// Snapshot chunks. They arrive in order until the stream breaks.
     Snapshot,
 }
 
 /// What happens to a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// It is lost.
+    /// The frame is lost.
     Lost {
         /// Whether the link is cut. If so, the sender's transport will notice.
         cut: bool,
     },
-    /// It arrives.
+    /// The frame arrives.
     Arrives {
-        /// When.
+        /// The arrival time.
         at: Time,
-        /// Whether it arrives before a frame that was sent earlier.
+        /// Whether the frame overtakes one that was sent earlier.
         overtakes: bool,
         /// When a duplicate arrives, if there is one.
         duplicate_at: Option<Time>,
@@ -74,20 +74,20 @@ struct Link {
     cut: bool,
     /// No frame arrives before this time.
     clogged_until: Time,
-    /// When the last of the held back frames arrives.
+    /// When the last held-back frame arrives.
     last_clogged: Time,
     /// The link is slow until this time.
     slow_until: Time,
-    /// While the link is slow, each frame takes this many microseconds longer.
+    /// The extra latency while the link is slow.
     slower_us: u64,
-    /// When the last of all frames sent so far arrives.
+    /// The latest arrival time of any frame sent so far.
     last_arrival: Time,
     /// When the last frame on the snapshot lane arrives.
     last_chunk: Time,
 }
 
 impl Network {
-    /// A network without cuts.
+    /// Creates a fully connected network.
     pub fn new(profile: Profile, rng: Rng) -> Network {
         Network { rng, profile, links: BTreeMap::new() }
     }
@@ -97,7 +97,7 @@ impl Network {
         self.profile = profile;
     }
 
-    /// Draws what happens to a frame that is sent over a link now.
+    /// Decides the fate of a frame that is sent now.
     pub fn send(&mut self, now: Time, from: NodeId, to: NodeId, lane: Lane) -> Delivery {
         if self.is_cut(from, to) {
             return Delivery::Lost { cut: true };
@@ -116,7 +116,7 @@ impl Network {
             at.0 += link.slower_us;
         }
         if link.clogged_until > at {
-            // Held back frames arrive in the order in which they were sent.
+            // Held-back frames arrive in the order they were sent.
             at = Time(link.clogged_until.max(link.last_clogged).0 + self.rng.between(0, 300));
             link.last_clogged = at;
         }
@@ -131,21 +131,21 @@ impl Network {
         Delivery::Arrives { at, overtakes, duplicate_at }
     }
 
-    /// Draws whether a bit flips in a frame of this many bytes, and which.
+    /// Picks a bit to flip in a frame of `bytes` bytes, or `None` if the frame arrives intact.
     pub fn flipped_bit(&mut self, bytes: usize) -> Option<usize> {
         let flips = self.rng.per_mille(self.profile.damage_per_mille);
         flips.then(|| self.rng.below(8 * bytes as u64) as usize)
     }
 
-    /// When a report about a peer can reach a node: after all frames that are on their way from
-    /// that peer.
+    /// The earliest time at which a transport event about a peer may reach a node: after all frames
+    /// in flight from that peer.
     pub fn report_at(&mut self, now: Time, about: NodeId, to: NodeId) -> Time {
         let at = self.profile.arrival(now, &mut self.rng);
         let last = self.links.get(&(about, to)).map_or(Time(0), |link| link.last_arrival);
         Time(at.0.max(last.0 + 1))
     }
 
-    /// Whether frames in one direction are lost.
+    /// Whether the link is cut in this direction.
     pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.links.get(&(from, to)).is_some_and(|link| link.cut)
     }
@@ -155,17 +155,17 @@ impl Network {
         !self.is_cut(one, other) && !self.is_cut(other, one)
     }
 
-    /// Cuts one direction. Frames that are on their way still arrive.
+    /// Cuts one direction. Frames already in flight still arrive.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         self.links.entry((from, to)).or_default().cut = true;
     }
 
-    /// Holds back all frames in one direction until a time. None is lost.
+    /// Holds back all frames in one direction until `until`, without dropping any.
     pub fn clog(&mut self, from: NodeId, to: NodeId, until: Time) {
         self.links.entry((from, to)).or_default().clogged_until = until;
     }
 
-    /// Adds this many microseconds to the delay of each frame in one direction, until a time.
+    /// Adds `slower_us` of latency in one direction until `until`.
     pub fn slow_down(&mut self, from: NodeId, to: NodeId, until: Time, slower_us: u64) {
         let link = self.links.entry((from, to)).or_default();
         (link.slow_until, link.slower_us) = (until, slower_us);
@@ -198,34 +198,34 @@ impl Network {
     }
 }
 
-/// How a network behaves: the distribution of delays and errors on each link.
+/// The distribution of delays and errors on every link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
-    /// The shortest delay, in microseconds.
+    /// The minimum delay, in microseconds.
     pub delay_min_us: u64,
     /// The upper bound of the usual delay, in microseconds.
     pub delay_usual_us: u64,
-    /// How many of a thousand frames are late.
+    /// The rate of late frames, per thousand.
     pub late_per_mille: u64,
-    /// The longest additional delay of a late frame, in microseconds.
+    /// The maximum extra delay of a late frame, in microseconds.
     pub late_max_us: u64,
-    /// How many of a thousand frames are lost.
+    /// The rate of lost frames, per thousand.
     pub loss_per_mille: u64,
-    /// How many of a thousand frames are duplicated, on lanes that allow it.
+    /// The rate of duplicated frames, per thousand, on lanes that allow duplicates.
     pub duplicate_per_mille: u64,
-    /// How many of a thousand frames arrive with a flipped bit.
+    /// The rate of frames with a flipped bit, per thousand.
     pub damage_per_mille: u64,
-    /// At how many of a thousand chunks of a snapshot the stream breaks.
+    /// The rate of broken snapshot streams, per thousand chunks.
     pub stream_break_per_mille: u64,
 }
 
 impl Profile {
-    /// The network of one data centre without problems.
+    /// A healthy network within one data center.
     pub fn calm() -> Profile {
         Profile { delay_min_us: 100, delay_usual_us: 500, ..Profile::default() }
     }
 
-    /// A network with many errors of each kind.
+    /// A network with high rates of every kind of error.
     pub fn rough() -> Profile {
         Profile {
             delay_min_us: 200,
@@ -239,7 +239,7 @@ impl Profile {
         }
     }
 
-    /// Draws the network of a run, between calm and rough.
+    /// Draws a profile between [`Profile::calm`] and [`Profile::rough`].
     pub fn draw(rng: &mut Rng) -> Profile {
         let rough = Profile::rough();
         let delay_min_us = rng.between(50, 2_000);
@@ -255,7 +255,7 @@ impl Profile {
         }
     }
 
-    /// Draws when a frame arrives that is sent now.
+    /// Draws the arrival time of a frame that is sent now.
     pub(super) fn arrival(&self, now: Time, rng: &mut Rng) -> Time {
         let mut delay = rng.between(self.delay_min_us, self.delay_usual_us);
         if rng.per_mille(self.late_per_mille) {

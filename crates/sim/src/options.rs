@@ -1,44 +1,44 @@
-//! The options of a run, and lists of numbers on the command line.
+//! The options of a run, and their command-line form.
 
 use std::time::Duration;
 
 use raft_core::Limits;
 use raft_driver::DriverLimits;
 
-/// How long faults happen in `sim run` without `--short` or `--minutes`.
+/// The length of the chaos phase in `sim run` without `--short` or `--minutes`.
 pub const LONG_CHAOS: Duration = Duration::from_secs(300);
 
-/// The options of a run. What is `None` is drawn from the seed.
+/// The options of a run. An option that is `None` is derived from the seed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
-    /// Run with all limits at their minimum: batches, windows and queues of one, and a snapshot
+    /// Set all limits to their minimum: batches, windows and queues of size one, and a snapshot
     /// every third entry.
     pub least_limits: bool,
-    /// How long faults happen. `None`: 6 to 30 seconds.
+    /// The length of the chaos phase. `None`: 6 to 30 seconds.
     pub chaos: Option<Duration>,
-    /// The number of voters at the start. `None`: 1 to 7.
+    /// The initial number of voters. `None`: 1 to 7.
     pub nodes: Option<u64>,
-    /// The number of learners at the start. `None`: 0 to 2.
+    /// The initial number of learners. `None`: 0 to 2.
     pub learners: Option<u64>,
     /// The number of clients. `None`: 3 to 10.
     pub clients: Option<u64>,
-    /// The requests of all clients per second. `None`: 51 to 60.
+    /// The total request rate of all clients. `None`: 51 to 60.
     pub requests_per_second: Option<u64>,
-    /// The numbers of the faults that happen. `None`: all faults of the seed.
+    /// The numbers of the faults to inject. `None`: the seed's whole plan.
     pub faults: Option<Vec<u32>>,
-    /// The longest time between two faults, and from the last one to the end of chaos. `None`: as
-    /// drawn.
+    /// The maximum time between two faults, and from the last fault to the end of the chaos phase.
+    /// `None`: as planned.
     pub gap: Option<Duration>,
-    /// Selects other random numbers for time and network, with the same faults and requests. 0
-    /// selects those of the seed.
+    /// Reseeds timing and network, keeping the same faults and requests. 0 is the seed's original
+    /// run.
     pub variant: u64,
-    /// A planted bug, with the property that is to find it.
+    /// A planted bug, with the property expected to catch it.
     #[cfg(feature = "planted-bugs")]
     pub mutation: Option<&'static crate::mutation::Mutation>,
-    /// The only property to check. `None`: the one that is to find the bug.
+    /// The only property to check. `None`: the one expected to catch the bug.
     #[cfg(feature = "planted-bugs")]
     pub property: Option<&'static str>,
-    /// Count broken invariants of the core and continue, to see which property fails.
+    /// Count failed assertions in the core instead of panicking, to see which property fails.
     #[cfg(feature = "planted-bugs")]
     pub counts_broken_invariants: bool,
 }
@@ -51,7 +51,7 @@ impl Options {
         self
     }
 
-    /// Sets how long faults happen.
+    /// Sets the length of the chaos phase.
     #[must_use]
     pub fn with_chaos(mut self, chaos: Duration) -> Options {
         self.chaos = Some(chaos);
@@ -67,7 +67,7 @@ impl Options {
         None
     }
 
-    /// The flags that select these options on the command line.
+    /// The command-line flags that reproduce these options.
     pub fn flags(&self) -> String {
         let mut flags = String::new();
         match self.chaos {
@@ -115,7 +115,7 @@ impl Options {
     }
 }
 
-/// The minimum of each limit.
+/// The core's limits, each at its minimum.
 pub fn least_limits() -> Limits {
     Limits {
         message_entries: 1,
@@ -134,8 +134,8 @@ pub fn least_limits() -> Limits {
     }
 }
 
-/// The minimum of each limit of the driver. Chunks are longer than one byte, or a snapshot would
-/// take a whole run.
+/// The driver's limits, each at its minimum. The exception is the chunk size: with one-byte chunks,
+/// sending a snapshot would take the whole run.
 pub fn least_driver_limits() -> DriverLimits {
     DriverLimits {
         admitted_requests: 1,
@@ -173,11 +173,11 @@ pub fn format_numbers(numbers: &[u32]) -> String {
     words.join(",")
 }
 
-/// Parses a list of numbers as [`format_numbers`] writes it.
+/// Parses the output of [`format_numbers`].
 ///
 /// # Errors
 ///
-/// The part that cannot be parsed.
+/// A message that quotes the invalid part.
 pub fn parse_numbers(text: &str) -> Result<Vec<u32>, String> {
     if text == "none" {
         return Ok(Vec::new());
@@ -199,7 +199,7 @@ pub fn parse_numbers(text: &str) -> Result<Vec<u32>, String> {
     Ok(numbers)
 }
 
-/// The size limit of a range.
+/// The maximum length of a range.
 const MAX_RANGE: u32 = 1_000_000;
 
 #[cfg(test)]

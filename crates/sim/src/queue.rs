@@ -1,30 +1,30 @@
-//! The queue of events.
+//! The event queue.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use raft_core::Time;
 
-/// A queue of events, ordered by time. Events with the same time keep the order in which they
-/// were pushed, so that the order is always the same.
+/// A priority queue of events, ordered by time. Ties are broken by insertion order, which keeps
+/// runs deterministic.
 ///
 /// ```text
-///   heap    (5 ms, 7th) (9 ms, 3rd) (6 ms, 8th)     small, since the heap moves them
+///  heap    (5 ms, 7th) (9 ms, 3rd) (6 ms, 8th)     small keys, cheap to move
 ///               │           │           │
-///   events  [ third,  ─,  eighth,  seventh ]        each stays at its position
+///  events  [ third,  ─,  eighth,  seventh ]        a slab; events never move
 /// ```
 #[derive(Debug)]
 pub struct EventQueue<E> {
     heap: BinaryHeap<Reverse<Due>>,
     events: Vec<Option<E>>,
-    /// The empty positions in `events`.
+    /// The free slots in `events`.
     free: Vec<usize>,
-    /// The number of events that were ever pushed.
+    /// The total number of events pushed.
     pushed: u64,
 }
 
-/// The time of an event, its sequence number and its position in `events`. Sequence numbers are
-/// unique, so the position does not affect the order.
+/// An event's time, sequence number and slot in `events`. Sequence numbers are unique, so the slot
+/// does not affect the order.
 type Due = (Time, u64, usize);
 
 impl<E> Default for EventQueue<E> {
@@ -34,7 +34,7 @@ impl<E> Default for EventQueue<E> {
 }
 
 impl<E> EventQueue<E> {
-    /// Adds an event.
+    /// Schedules an event.
     pub fn push(&mut self, at: Time, event: E) {
         let position = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
@@ -45,7 +45,7 @@ impl<E> EventQueue<E> {
         self.pushed += 1;
     }
 
-    /// Removes the next event.
+    /// Removes and returns the earliest event.
     pub fn pop(&mut self) -> Option<(Time, E)> {
         let Reverse((at, _, position)) = self.heap.pop()?;
         self.free.push(position);

@@ -1,4 +1,4 @@
-//! The report of a run, and why runs fail.
+//! The result of a run, and the ways in which a run can fail.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -21,38 +21,38 @@ pub struct Report {
     pub trace_hash: TraceHash,
     /// The number of lines in the trace.
     pub lines: u64,
-    /// The counters of what happened.
+    /// The coverage counters.
     pub counts: Counts,
     /// The simulated time at the end.
     pub ended: Time,
-    /// How long the cluster took to recover after chaos, the time of the faults.
+    /// How long the cluster took to recover after the chaos phase.
     pub recovered: Option<Duration>,
     /// Why the run failed, if it did.
     pub failure: Option<Failure>,
 }
 
-/// The property that is violated if a cluster does not recover.
+/// The property that is violated if the cluster does not recover.
 pub const LIVENESS: &str = "liveness";
-/// The property that is violated if a node cannot start.
+/// The property that is violated if a node cannot restart.
 pub const STARTS_AGAIN: &str = "nodes start again";
 
 /// Why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// A property did not hold.
+    /// A safety invariant was violated.
     Violated(Violation),
-    /// The cluster did not recover in time, or a request got no answer.
+    /// The cluster did not recover in time, or a request got no response.
     Stuck {
-        /// What was missing.
+        /// What the run was still waiting for.
         missing: String,
     },
-    /// A node refused to start, though its disks lost only what was not synced.
+    /// A node failed to start although its disks lost only unsynced writes.
     RefusedToStart(String),
-    /// A node stopped without a reason.
+    /// A node stopped although no injected fault explains it.
     Stopped(String),
-    /// There were too many events: nodes answered each other without end.
+    /// A message storm: nodes kept responding to each other without end.
     Flooded(String),
-    /// A node accepted a damaged frame, or a connection with a wiped node.
+    /// A node accepted a corrupt frame, or a connection with a wiped node.
     Accepted(String),
     /// The code panicked.
     Panicked(String),
@@ -94,21 +94,21 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Runs a function and catches its panic. A panic of the simulated code makes the seed fail, not
+/// Runs `run` and catches a panic, so that a panic in the code under test fails the seed instead of
 /// the simulator.
 ///
 /// # Errors
 ///
-/// The message and the place of the panic.
+/// The panic's message and location.
 pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(install_hook);
     CAUGHT.with(|caught| *caught.borrow_mut() = Some(None));
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     let message = CAUGHT.with(|caught| caught.borrow_mut().take().flatten());
-    result.map_err(|_| message.unwrap_or_else(|| "without a message".to_owned()))
+    result.map_err(|_| message.unwrap_or_else(|| "panic without a message".to_owned()))
 }
 
-/// Keeps the messages of panics that are being caught. Other panics are reported as usual.
+/// Installs a hook that captures the messages of caught panics. Other panics print as usual.
 fn install_hook() {
     let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

@@ -1,28 +1,28 @@
-//! Random numbers. The generator is small and fast, and gives the same numbers on each machine.
+//! A small, fast, seeded random number generator that gives the same sequence on every machine.
 //!
-//! A seed makes one root. Each part of the simulator forks a stream of its own from the root, by
-//! name. If one part draws more numbers, the other streams do not change. So a change of the
-//! simulator changes little of the history of a seed.
+//! A seed defines a root stream, from which each component forks an independent stream by name.
+//! Drawing more numbers from one stream does not affect the others, so a change to the simulator
+//! perturbs little of a seed's history.
 
 /// A stream of random numbers: xoshiro256** (Blackman and Vigna, 2018), seeded through SplitMix64
 /// (Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rng {
-    /// The seed of the stream. Forks depend on it and not on the state.
+    /// The stream's seed. Forks depend on the seed, not on the current state.
     seed: u64,
     state: [u64; 4],
 }
 
 impl Rng {
-    /// The stream of a seed.
+    /// Creates the stream for `seed`.
     pub fn new(seed: u64) -> Rng {
         let mut mixer = seed;
         let state = [(); 4].map(|()| split_mix(&mut mixer));
         Rng { seed, state }
     }
 
-    /// Another stream, by name. It depends on the seed and the name only, not on the numbers drawn
-    /// so far.
+    /// Forks an independent stream. The fork depends only on the seed and `name`, not on the
+    /// numbers drawn so far, so changing a name changes the history of every seed.
     pub fn fork(&self, name: &str) -> Rng {
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -30,14 +30,14 @@ impl Rng {
         self.fork_number(hash)
     }
 
-    /// Another stream, by number.
+    /// Forks an independent stream identified by a number.
     pub fn fork_number(&self, number: u64) -> Rng {
         let mut mixer = self.seed ^ number.rotate_left(32);
         let first = split_mix(&mut mixer);
         Rng::new(first ^ number)
     }
 
-    /// A random number of 64 bits.
+    /// 64 random bits.
     pub fn bits(&mut self) -> u64 {
         let result = self.state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let shifted = self.state[1] << 17;
@@ -50,18 +50,18 @@ impl Rng {
         result
     }
 
-    /// A number below `bound`.
+    /// A number in `0..bound`.
     ///
     /// # Panics
     ///
     /// If `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "there is no number below 0");
+        assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.bits()) * u128::from(bound);
         (wide >> 64) as u64
     }
 
-    /// A number from `low` to `high`, both included.
+    /// A number in `low..=high`.
     ///
     /// # Panics
     ///
@@ -74,12 +74,12 @@ impl Rng {
         }
     }
 
-    /// True with a probability of `cases` in a thousand.
+    /// Returns `true` with probability `cases / 1000`.
     pub fn per_mille(&mut self, cases: u64) -> bool {
         self.below(1000) < cases
     }
 
-    /// True with a probability of one in `cases`.
+    /// Returns `true` with probability `1 / cases`.
     ///
     /// # Panics
     ///
@@ -88,7 +88,7 @@ impl Rng {
         self.below(cases) == 0
     }
 
-    /// A random item, or `None` if there are none.
+    /// A random item, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         if items.is_empty() {
             return None;
@@ -96,7 +96,7 @@ impl Rng {
         items.get(self.below(items.len() as u64) as usize)
     }
 
-    /// Shuffles the items (Fisher and Yates).
+    /// Shuffles the items (Fisher–Yates).
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             let other = self.below(last as u64 + 1) as usize;

@@ -1,5 +1,5 @@
-//! Runs many seeds on several threads. The reports come in the order of the seeds, so the output
-//! does not depend on the number of threads.
+//! Runs many seeds in parallel. Reports are delivered in seed order, so the output does not depend
+//! on the number of threads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,8 +13,8 @@ use crate::report::Report;
 use crate::trace::{Trace, TraceHash};
 use crate::world;
 
-/// This many seeds of the default length must together have increased each counter. With shorter
-/// runs it takes more seeds.
+/// Every coverage counter must be hit within this many seeds of the default length. Shorter runs
+/// are given more seeds.
 pub const FULL_COVERAGE_SEEDS: u64 = 200;
 
 /// The seeds to run.
@@ -26,24 +26,24 @@ pub struct Seeds {
     pub number: u64,
 }
 
-/// The result of all runs.
+/// The aggregate result of all runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The number of runs.
     pub seeds: u64,
-    /// The hash over all traces, in the order of the seeds.
+    /// The combined hash of all traces, in seed order.
     pub trace_hash: TraceHash,
     /// The sum of all counters.
     pub counts: Counts,
     /// The seeds that failed.
     pub failed: Vec<u64>,
-    /// The counters that stayed zero in a batch of seeds that was large enough.
+    /// The coverage gaps, for each full batch of seeds that has any.
     pub unseen: Vec<Unseen>,
     /// The simulated time of all runs.
     pub simulated: Duration,
-    /// The longest recovery after chaos, the time of the faults.
+    /// The longest recovery after a chaos phase.
     pub longest_recovery: Duration,
-    /// The number of acknowledged operations of each run.
+    /// The number of acknowledged operations in each run.
     acknowledged: Vec<u64>,
 }
 
@@ -72,8 +72,8 @@ impl Summary {
     }
 }
 
-/// Runs the seeds on some threads. Passes each report to `each`, in the order of the seeds. Stops
-/// when that returns `false`.
+/// Runs the seeds on `jobs` threads and passes each report to `each`, in seed order. Stops when
+/// `each` returns `false`.
 pub fn run(
     seeds: Seeds,
     jobs: usize,
@@ -102,7 +102,7 @@ pub fn run(
             });
         }
         drop(reports);
-        // Reports that arrived before that of an earlier seed.
+        // Buffers the reports that arrive out of order.
         let mut waiting = BTreeMap::new();
         let mut next_position = 0;
         for (position, report) in arriving {
@@ -120,7 +120,7 @@ pub fn run(
     tally.summary
 }
 
-/// Sums up reports.
+/// Aggregates reports.
 #[derive(Default)]
 struct Tally {
     summary: Summary,

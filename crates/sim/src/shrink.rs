@@ -1,17 +1,17 @@
 //! Shrinks a failing run to a shorter one that violates the same property.
 //!
 //! ```text
-//!   random    a few of the faults with short gaps, drawn again and again
-//!   time      nothing after the failure
-//!   nodes     fewer nodes, fewer clients, fewer requests
-//!   gaps      shorter gaps between the remaining faults
-//!   faults    removed by halves, quarters, … one by one (Zeller and Hildebrandt, 2002)
+//!  random    repeatedly sample a few of the faults, with short gaps
+//!  time      cut off everything after the failure
+//!  nodes     fewer nodes, fewer clients, fewer requests
+//!  gaps      shorter gaps between the remaining faults
+//!  faults    delta debugging: drop halves, quarters, … (Zeller and Hildebrandt, 2002)
 //! ```
 //!
-//! Each removal changes the rest of the run too, since the order of events depends on all earlier
-//! ones. So each attempt is a new random run. It is kept if it violates the same property in
-//! fewer steps. An attempt ends when it has taken as many steps as the best one, so short runs
-//! are cheap. The first random attempts may take only a small part of these steps.
+//! Removing anything perturbs the rest of the run, because every event depends on all earlier ones.
+//! Each attempt is therefore effectively a new random run, which is kept if it violates the same
+//! property in fewer steps. An attempt is aborted once it is as long as the best run so far, so
+//! short runs are cheap. The first random attempts get only a fraction of that length.
 
 use std::time::Duration;
 
@@ -21,20 +21,19 @@ use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::world;
 
-/// The number of random variants that are tried for each change.
+/// The number of variants tried for each reduction.
 const VARIANTS: u64 = 3;
-/// The random attempts draw from this many variants.
+/// The number of variants that random attempts sample from.
 const ALL_VARIANTS: u64 = 1_000_000;
-/// The most faults of a random attempt.
+/// The maximum number of faults in a random attempt.
 const MAX_FAULTS: u64 = 12;
-/// The gaps between faults that are tried, in milliseconds.
+/// The gaps between faults to try, in milliseconds.
 const GAPS_MS: [u64; 4] = [3_000, 1_000, 300, 100];
-/// The requests per second that are tried.
+/// The request rates to try.
 const REQUESTS_PER_SECOND: [u64; 3] = [30, 12, 4];
-/// A random attempt may take at most the steps of the best run, divided by one of these numbers.
-/// They are used one after the other.
+/// A random attempt is capped at the best run's length divided by each of these numbers in turn.
 const STEP_DIVISORS: [u64; 6] = [64, 32, 16, 8, 4, 2];
-/// For each of the [`STEP_DIVISORS`], the random attempts may take one twelfth of all steps.
+/// Random attempts get one twelfth of the step budget for each of the [`STEP_DIVISORS`].
 const EFFORT_DIVISOR: u64 = 12;
 
 /// A shrunk run.
@@ -42,16 +41,16 @@ const EFFORT_DIVISOR: u64 = 12;
 pub struct Shrunk {
     /// The options of the run.
     pub options: Options,
-    /// Its report.
+    /// The run's report.
     pub report: Report,
     /// The number of steps of the original run.
     pub lines_before: u64,
-    /// The number of runs that were tried.
+    /// The number of attempts.
     pub runs: u64,
 }
 
-/// Shrinks the run of a seed. All attempts together take as many steps as `effort` runs of the
-/// seed. Returns `None` if the seed does not fail.
+/// Shrinks the run of a seed, with a step budget of `effort` times the original run's length.
+/// Returns `None` if the seed does not fail.
 pub fn shrink(seed: u64, options: &Options, effort: u64) -> Option<Shrunk> {
     let report = world::run(seed, options, Trace::silent());
     let property = report.failure.as_ref().map(Failure::name)?;
@@ -80,7 +79,7 @@ struct Shrinker<'a> {
 }
 
 impl Shrinker<'_> {
-    /// Tries random small runs. This finds failures that a systematic reduction misses.
+    /// Tries small random runs, which find failures that systematic reduction misses.
     fn try_random_runs(&mut self) {
         let effort = self.steps_left / EFFORT_DIVISOR;
         for divisor in STEP_DIVISORS {
@@ -94,7 +93,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes parts of the run until nothing makes it shorter.
+    /// Applies the reductions until none shortens the run.
     fn reduce(&mut self) {
         loop {
             let before = self.best.report.lines;
@@ -138,7 +137,7 @@ impl Shrinker<'_> {
         options
     }
 
-    /// Tries some random variants. Keeps the first that violates the same property in fewer steps.
+    /// Tries [`VARIANTS`] variants and keeps the first that violates the same property sooner.
     fn attempt(&mut self, options: Options) -> bool {
         let variants = options.variant..options.variant + VARIANTS;
         let mut variants = variants.map(|variant| Options { variant, ..options.clone() });
@@ -146,7 +145,7 @@ impl Shrinker<'_> {
             .any(|options| self.attempt_within(self.best.report.lines.saturating_sub(1), options))
     }
 
-    /// Runs the options. Keeps them if they violate the same property within this many steps.
+    /// Runs with `options`, and keeps them if the same property fails within `lines` steps.
     fn attempt_within(&mut self, lines: u64, options: Options) -> bool {
         if self.steps_left == 0 {
             return false;
@@ -162,8 +161,8 @@ impl Shrinker<'_> {
         is_kept
     }
 
-    /// Ends chaos, the time of the faults, when the failure happened, or earlier: a failure of
-    /// liveness is noticed long after the last fault.
+    /// Ends the chaos phase at the time of the failure, or earlier, because a liveness failure is
+    /// detected long after the last fault.
     fn end_with_the_failure(&mut self) {
         let failed_at = Duration::from_micros(self.best.report.ended.0);
         for part in [1.0, 0.5, 0.25, 0.1] {

@@ -1,7 +1,7 @@
-//! The trace of a run: a hash of all that happened and, on request, the text.
+//! The trace of a run: a hash of every step and, optionally, the steps as text.
 //!
-//! Each step goes into the hash. Two runs with the same hash did the same, which is how
-//! determinism is tested. The text is created only for a replay.
+//! Two runs with the same hash took the same steps, which is how determinism is tested. The text is
+//! formatted only for a replay.
 
 use std::fmt::{self, Display, Write};
 use std::hash::{Hash, Hasher};
@@ -11,11 +11,11 @@ use raft_core::{NodeId, Time};
 /// A line of the trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Line<'a> {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub number: u64,
     /// The time of the step.
     pub at: Time,
-    /// The node, or `None` for a step of the whole cluster.
+    /// The node, or `None` for a cluster-wide step.
     pub node: Option<NodeId>,
     /// The kind of step.
     pub what: &'static str,
@@ -44,7 +44,7 @@ impl Display for Line<'_> {
     }
 }
 
-/// A text that is escaped for a JSON string.
+/// Displays a string with JSON escaping.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {
@@ -60,7 +60,7 @@ impl Display for Escaped<'_> {
     }
 }
 
-/// A function that takes the lines.
+/// A callback that receives each line.
 type LineSink = Box<dyn FnMut(&Line<'_>)>;
 
 /// The trace of a run.
@@ -68,7 +68,7 @@ pub struct Trace {
     hash: TraceHasher,
     /// The number of lines so far.
     lines: u64,
-    /// Takes the lines, if the text is wanted.
+    /// Receives the lines, if text output is enabled.
     sink: Option<LineSink>,
 }
 
@@ -83,8 +83,8 @@ impl Trace {
         Trace { hash: TraceHasher::default(), lines: 0, sink: Some(Box::new(sink)) }
     }
 
-    /// Adds a step of a node, or of the whole cluster if `node` is `None`. `what` names the kind
-    /// of step. The text of `detail` is hashed, and kept only if the text is wanted.
+    /// Records a step of a node, or of the whole cluster if `node` is `None`. `what` names the kind
+    /// of step. `detail` is hashed as text, without allocating unless there is a sink.
     pub fn note<D: Display + ?Sized>(
         &mut self,
         now: Time,
@@ -97,8 +97,8 @@ impl Trace {
         self.end(now, node, what, || detail.to_string());
     }
 
-    /// Adds a step that happens often. The value is hashed instead of its text, which is created
-    /// only if it is wanted.
+    /// Records a step on a hot path. Hashes `value` instead of its text, which is formatted only if
+    /// there is a sink.
     pub fn note_value<T: Hash + ?Sized>(
         &mut self,
         now: Time,
@@ -155,8 +155,8 @@ impl Display for TraceHash {
     }
 }
 
-/// A hasher with the same result on each machine and in each build. The standard library does not
-/// promise that for its own.
+/// A hasher that is stable across machines and builds, which the standard library's is not
+/// guaranteed to be.
 #[derive(Clone, Debug)]
 pub struct TraceHasher(u64);
 
@@ -170,16 +170,16 @@ impl TraceHasher {
     /// Hashes the text of a value without allocating it.
     fn write_words<D: Display + ?Sized>(&mut self, detail: &D) {
         let mut words = Words { hasher: self, filled: 0, last: [0; 8] };
-        // The writer accepts everything, so an error can come only from the `Display`
-        // implementation. The text up to it is hashed.
+        // This writer never fails, so an error can only come from the `Display` implementation. The
+        // text written before the error is still hashed.
         let _ = write!(words, "{detail}");
         let Words { filled, last, .. } = words;
         self.write_u64(u64::from_le_bytes(last) ^ ((filled as u64) << 56));
     }
 }
 
-/// Hashes text in words of eight bytes. The result does not depend on how the text is split into
-/// pieces.
+/// Hashes text in 8-byte words, so that the result does not depend on how the text is split across
+/// calls.
 struct Words<'a> {
     hasher: &'a mut TraceHasher,
     filled: usize,
@@ -196,7 +196,7 @@ impl Write for Words<'_> {
         }
         let mut words = bytes.chunks_exact(8);
         for word in &mut words {
-            self.hasher.write_u64(u64::from_le_bytes(word.try_into().expect("eight bytes")));
+            self.hasher.write_u64(u64::from_le_bytes(word.try_into().expect("chunks are 8 bytes")));
         }
         self.keep(words.remainder());
         Ok(())
@@ -204,7 +204,7 @@ impl Write for Words<'_> {
 }
 
 impl Words<'_> {
-    /// Adds bytes to the last, incomplete word. There are never more than fit.
+    /// Appends to the last, partial word. The bytes must fit.
     fn keep(&mut self, bytes: &[u8]) {
         self.last[self.filled..self.filled + bytes.len()].copy_from_slice(bytes);
         self.filled += bytes.len();
@@ -219,7 +219,7 @@ impl Hasher for TraceHasher {
     fn write(&mut self, bytes: &[u8]) {
         let mut words = bytes.chunks_exact(8);
         for word in &mut words {
-            self.write_u64(u64::from_le_bytes(word.try_into().expect("chunks of eight bytes")));
+            self.write_u64(u64::from_le_bytes(word.try_into().expect("chunks are 8 bytes")));
         }
         let rest = words.remainder();
         if !rest.is_empty() {
@@ -281,7 +281,7 @@ mod tests {
         assert_ne!(both, TraceHash(2).then(TraceHash(1)));
     }
 
-    /// Pinned, so that a build with another result is noticed.
+    /// The value is pinned to detect a build that hashes differently.
     #[test]
     fn the_hash_is_the_same_everywhere() {
         let mut hasher = TraceHasher::default();

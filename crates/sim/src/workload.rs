@@ -1,7 +1,7 @@
-//! The requests of clients, and their outcomes.
+//! The workload: client requests and their outcomes.
 //!
-//! Each put, deletion and transaction carries a unique number, its [`Tag`], by which the checks
-//! find it in entries and values.
+//! Every put, delete and transaction carries a unique [`Tag`], which lets the checks find it in log
+//! entries and values.
 
 use std::fmt;
 
@@ -17,25 +17,25 @@ use raft_core::{Index, NodeId, Position};
 
 use crate::rng::Rng;
 
-/// A request of a client.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
-    /// A write. [`tag_of`] finds its [`Tag`]. Only puts, deletions and transactions have one.
+    /// A write. Puts, deletes and transactions have a [`Tag`], which [`tag_of`] extracts.
     Write(Operation),
     /// A linearizable read.
     Read(RangeRequest),
-    /// A serializable read, from what the node has applied.
+    /// A serializable read of the node's applied state.
     LocalRead(RangeRequest),
-    /// The renewal of the lease with this id.
+    /// A keep-alive for the lease with this id.
     RenewLease(i64),
-    /// A write of a user. It has no tag.
+    /// A write by an authenticated user. It has no tag.
     WriteAs(Caller, Operation),
-    /// A read of a user, from what the node has applied. Only the permission is checked.
+    /// A local read by an authenticated user. Only its authorization is checked.
     ReadAs(Caller, KeyRange),
 }
 
 impl Request {
-    /// The outcome if the client never gets an answer.
+    /// The outcome if the client never gets a response.
     pub fn outcome_without_answer(&self) -> Outcome {
         match self {
             Request::Write(_) | Request::WriteAs(..) => Outcome::Unknown,
@@ -106,7 +106,7 @@ impl fmt::Display for Request {
     }
 }
 
-/// The number of a request within a run.
+/// Identifies a request within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
@@ -116,7 +116,7 @@ impl fmt::Display for OpId {
     }
 }
 
-/// The outcome of a request, as its client knows it.
+/// The outcome of a request, as seen by its client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The write was applied by this entry, with this result.
@@ -129,16 +129,16 @@ pub enum Outcome {
     Read(Result<RangeResponse, KvError>),
     /// The read was not served.
     NotRead,
-    /// The outcome of the renewal of a lease.
+    /// The outcome of a lease renewal.
     Lease(LeaseOutcome),
-    /// A node has checked the permission of a user on its state after this entry.
+    /// The result of a permission check against the node's state at this index.
     Checked(Index, Result<(), KvError>),
 }
 
-/// The outcome of a renewal.
+/// The outcome of a lease renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LeaseOutcome {
-    /// The TTL has begun again.
+    /// The TTL was reset.
     Renewed {
         /// The lease.
         lease: i64,
@@ -149,7 +149,7 @@ pub enum LeaseOutcome {
     },
     /// There is no such lease.
     NotFound,
-    /// The node does not lead, or cannot renew the lease now.
+    /// The node is not the leader, or cannot renew the lease now.
     NotRenewed,
 }
 
@@ -179,17 +179,17 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The limit of client numbers. The tags of a client are its number plus multiples of this limit,
-/// so no two clients have the same tag.
+/// The exclusive upper bound of client ids. A client's tags are its id plus multiples of this
+/// bound, so tags are unique across clients.
 const MAX_CLIENTS: u64 = 1_000;
 
-/// The number of lease ids. There are few, so that new leases often reuse the id of an old one.
+/// The number of lease ids. It is small so that ids are often reused.
 pub(crate) const LEASES: u64 = 3;
 
 /// The longest TTL of a lease, in seconds.
 const MAX_TTL_SECONDS: u64 = 4;
 
-/// Draws the requests of one client. There are few keys, so that requests often conflict.
+/// Generates the requests of one client. The keyspace is small so that requests often conflict.
 #[derive(Debug)]
 pub struct Generator {
     rng: Rng,
@@ -198,7 +198,7 @@ pub struct Generator {
     tag: u64,
 }
 
-/// The parameters of the requests in a run.
+/// The workload parameters of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mix {
     /// The number of keys.
@@ -208,12 +208,12 @@ pub struct Mix {
 }
 
 impl Generator {
-    /// The generator of a client. The client's number is below 1,000.
+    /// Creates the generator for a client, whose id must be below 1,000.
     pub fn new(rng: Rng, mix: Mix, client: u64) -> Generator {
         Generator { rng, mix, tag: client }
     }
 
-    /// Draws the next request. `revision` is the latest one that clients know, or a little older.
+    /// Generates the next request. `revision` is the latest one seen by clients, or slightly older.
     pub fn next(&mut self, revision: i64) -> Request {
         match self.rng.below(100) {
             0..40 => {
@@ -240,8 +240,8 @@ impl Generator {
         }
     }
 
-    /// Draws the next request of the client that holds leases. Its keys are not those of other
-    /// clients, and sort before them.
+    /// Generates the next request of the lease-holding client. Its keys are disjoint from those of
+    /// other clients and sort before them.
     pub fn next_for_leases(&mut self) -> Request {
         let lease = 1 + self.rng.below(LEASES) as i64;
         Request::Write(match self.rng.below(20) {
@@ -278,7 +278,7 @@ impl Generator {
         PutRequest { prev_kv: self.rng.one_in(4), ..self.tag().put(key, length) }
     }
 
-    /// Draws an alarm to raise or, more often, to clear, so that most puts are accepted.
+    /// Generates an alarm request. Clearing is more likely than raising, so that most puts succeed.
     fn alarm(&mut self) -> AlarmRequest {
         let action = if self.rng.one_in(12) { AlarmAction::Raise } else { AlarmAction::Clear };
         let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(self.rng.below(2)) };
@@ -292,7 +292,7 @@ impl Generator {
         let operand = match self.rng.below(3) {
             0 => CompareOperand::Version(self.rng.below(2) as i64),
             1 => CompareOperand::ModRevision(revision - self.rng.below(10) as i64),
-            // The value of an earlier write of this client.
+            // A value that this client wrote earlier.
             _ => CompareOperand::Value(Bytes::from(
                 self.tag.saturating_sub(3 * MAX_CLIENTS).to_string(),
             )),
@@ -344,7 +344,7 @@ impl Generator {
         self.with_options(request, revision)
     }
 
-    /// Adds limits, filters and an order to a read of several keys.
+    /// Adds a limit, filters and a sort order to a range read.
     fn with_options(&mut self, request: RangeRequest, revision: i64) -> RangeRequest {
         let rng = &mut self.rng;
         let orders = [SortOrder::None, SortOrder::Ascend, SortOrder::Descend];
@@ -378,8 +378,8 @@ impl Generator {
         Bytes::from(format!("k{:02}", self.rng.below(self.mix.keys)))
     }
 
-    /// Draws the length of a value. Some values span several sectors of a disk, so that a power
-    /// loss can tear the entry.
+    /// Draws a value length. Some values span several disk sectors, so that a power loss can tear
+    /// the entry.
     fn length(&mut self) -> usize {
         if self.rng.one_in(self.mix.long_values) {
             self.rng.between(200, 2_400) as usize
@@ -394,11 +394,10 @@ impl Generator {
     }
 }
 
-/// A key that sorts after all keys of clients. `Tag::delete_from` appends the tag to it, and uses
-/// the result as the end of its range.
+/// Sorts after all client keys. `Tag::delete_from` appends the tag to it to form the range end.
 pub(crate) const AFTER_ALL_KEYS: &[u8] = b"k~";
 
-/// The unique number of a write.
+/// The unique id of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag(pub u64);
 
@@ -409,15 +408,15 @@ impl fmt::Display for Tag {
 }
 
 impl Tag {
-    /// A put with the tag as the value, padded with dots to a length.
+    /// A put whose value is the tag, padded with dots to `length`.
     pub(crate) fn put(self, key: Bytes, length: usize) -> PutRequest {
         let mut value = self.0.to_string().into_bytes();
         value.resize(length.max(value.len()), b'.');
         PutRequest::of(key, value)
     }
 
-    /// A deletion of one key. It is written as the range from `key` to `key + "\0" + tag`, so that
-    /// the request carries the tag. No other key is in that range.
+    /// Deletes one key. The request uses the range from `key` to `key + "\0" + tag`, which carries
+    /// the tag and contains no other key.
     pub(crate) fn delete(self, key: &Bytes) -> DeleteRangeRequest {
         let mut end = key.to_vec();
         end.push(0);
@@ -426,7 +425,7 @@ impl Tag {
         DeleteRangeRequest { range, prev_kv: false }
     }
 
-    /// A deletion of a key and all later ones. The end of the range contains the tag.
+    /// Deletes a key and all later keys. The range end carries the tag.
     pub(crate) fn delete_from(self, key: Bytes) -> DeleteRangeRequest {
         let end = [AFTER_ALL_KEYS, self.0.to_string().as_bytes()].concat();
         DeleteRangeRequest { range: KeyRange::between(key, end), prev_kv: true }
@@ -460,7 +459,7 @@ pub fn tag_of(operation: &Operation) -> Option<Tag> {
     }
 }
 
-/// The tag of the write that wrote a value, or `None` if it has none.
+/// The tag of the write that produced a value, if it has one.
 pub fn tag_of_value(bytes: &[u8]) -> Option<Tag> {
     let digits = bytes.split(|byte| *byte == b'.').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok().map(Tag)
@@ -485,8 +484,8 @@ mod tests {
                 Request::Read(_) | Request::LocalRead(_) | Request::RenewLease(_) => {}
                 Request::WriteAs(..) | Request::ReadAs(..) => {}
                 Request::Write(operation) => {
-                    let tag = tag_of(&operation).expect("the write has a tag");
-                    assert!(tags.insert(tag), "{tag} was given twice");
+                    let tag = tag_of(&operation).expect("write should have a tag");
+                    assert!(tags.insert(tag), "{tag} was issued twice");
                 }
             }
         }

@@ -10,7 +10,7 @@ fn command(args: &[&str]) -> Command {
 }
 
 fn sim(args: &[&str]) -> Output {
-    command(args).output().expect("the simulator starts")
+    command(args).output().expect("run sim")
 }
 
 fn text(output: &Output) -> String {
@@ -33,7 +33,7 @@ fn a_replay_in_another_environment_prints_the_same_history() {
             .env("COLUMNS", "20")
             .current_dir(std::env::temp_dir())
             .output()
-            .expect("the simulator starts");
+            .expect("run sim");
         assert!(first.status.success(), "{}", text(&first));
         assert!(first.stdout.len() > 10_000, "a replay prints many steps");
         assert!(first.stdout == elsewhere.stdout, "two runs of {args:?} differ");

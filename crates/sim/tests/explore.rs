@@ -39,7 +39,7 @@ fn an_exploration_is_deterministic() {
 
 #[test]
 fn an_exploration_stops_at_its_limit() {
-    let scenario = scenarios::named("slow-follower").expect("it is there");
+    let scenario = scenarios::named("slow-follower").expect("scenario exists");
     let outcome = explore(&scenario, 1000);
     assert_eq!(outcome.end, End::TooMany);
     assert!(outcome.states < 2000, "{outcome:?}");
@@ -63,9 +63,9 @@ mod planted {
 
     #[test]
     fn a_counterexample_is_printed() {
-        let scenario = scenarios::named("slow-follower").expect("it is there");
+        let scenario = scenarios::named("slow-follower").expect("scenario exists");
         let outcome = bugs::explore_with(Bug::AppliesBeforeDurable, scenario, MAX_STATES);
-        let End::Violated(example) = outcome.end else { panic!("it is not found") };
+        let End::Violated(example) = outcome.end else { panic!("the bug was not caught") };
         let path = example.to_string();
         let lines = [
             "   1. n1 gets a command",

@@ -47,21 +47,21 @@ fn long_seeds_pass() {
 #[test]
 fn seeds_that_once_found_a_bug_pass() {
     let mut number = 0;
-    for file in fs::read_dir(crate_dir().join("seeds")).expect("the directory is there") {
-        let path = file.expect("the directory can be read").path();
-        let words = fs::read_to_string(&path).expect("a seed is text");
+    for file in fs::read_dir(crate_dir().join("seeds")).expect("open seeds directory") {
+        let path = file.expect("read seeds directory").path();
+        let words = fs::read_to_string(&path).expect("read seed file");
         let sim = Command::new(env!("CARGO_BIN_EXE_sim"))
             .arg("replay")
             .args(words.split_whitespace())
             // Print no steps.
             .args(["--until", "0"])
             .output()
-            .expect("the simulator starts");
+            .expect("run sim");
         let printed = String::from_utf8_lossy(&sim.stdout);
         assert!(sim.status.success(), "{}: {printed}", path.display());
         number += 1;
     }
-    assert!(number > 0, "there is no seed");
+    assert!(number > 0, "the seeds directory is empty");
 }
 
 /// The directory of this crate as cargo names it now. Checkouts may share a target directory, so another

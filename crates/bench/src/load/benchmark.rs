@@ -1,4 +1,4 @@
-//! Runs a load with etcd's own tool, `benchmark`, and not with the clients of this crate.
+//! Runs a load with etcd's `benchmark` tool instead of this crate's clients.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,17 +8,16 @@ use std::time::Duration;
 use super::{LoadError, Measure, Operation, Order, Plan, key_of, total_cpu};
 use crate::process::{Process, Spec};
 
-/// The number of calls, since the tool cannot end after a time.
+/// The number of calls. The tool has no option to stop after a duration.
 const CALLS: u64 = 60_000;
 
 /// The number of connections, each to one node.
 const CONNECTIONS: usize = 20;
 
-/// The time limit for all calls.
+/// The timeout for the whole run.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// The lines with latencies in the tool's report, each with the share of the calls that were not
-/// slower.
+/// The latency lines in the tool's report, each with its quantile.
 const LATENCIES: [(&str, f64); 10] = [
     ("Fastest:", 0.0),
     ("10% in", 0.1),
@@ -32,12 +31,12 @@ const LATENCIES: [(&str, f64); 10] = [
     ("Slowest:", 1.0),
 ];
 
-/// Runs the tool with 60,000 calls on 20 connections, and blocks the thread until it has ended. It
-/// always reads the same key, and has its own order of keys for writes.
+/// Runs the tool with 60,000 calls over 20 connections, blocking until it exits. The tool always
+/// reads the same key, and chooses its own key order for writes.
 ///
 /// # Errors
 ///
-/// [`LoadError`]. Failed calls are no error: they are counted in the result.
+/// [`LoadError`]. Failed calls are not an error: they are counted in the result.
 pub fn run_benchmark(program: &Path, plan: &Plan, log: PathBuf) -> Result<Measure, LoadError> {
     plan.check()?;
     let spec = Spec {
@@ -87,8 +86,7 @@ fn args(plan: &Plan) -> Vec<String> {
     args
 }
 
-/// Reads the tool's report. It has only some quantiles of the latency, so the others are
-/// interpolated.
+/// Parses the tool's report. It lists only some latency quantiles, so the others are interpolated.
 fn parse(report: &str) -> Option<Measure> {
     let number = |name: &str| {
         let rest = report.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
@@ -164,7 +162,7 @@ Latency distribution:
 
     #[test]
     fn a_report_becomes_a_result() {
-        let measure = parse(REPORT).expect("is complete");
+        let measure = parse(REPORT).expect("parse report");
         assert_eq!((measure.successes(), measure.errors), (CALLS, 0));
         assert_eq!(measure.throughput(), 15_000.0);
         for (quantile, ms) in [(0.5, 4.0), (0.99, 10.0), (1.0, 500.0)] {
@@ -176,7 +174,7 @@ Latency distribution:
     #[test]
     fn failed_calls_in_a_report_are_counted() {
         let failures = "\nError distribution:\n  [20]\ttoo many requests\n  [3]\tother\n";
-        let measure = parse(&format!("{REPORT}{failures}")).expect("is complete");
+        let measure = parse(&format!("{REPORT}{failures}")).expect("parse report");
         assert_eq!((measure.successes(), measure.errors), (CALLS - 23, 23));
         assert_eq!(measure.first_error.as_deref(), Some("too many requests"));
     }
@@ -194,7 +192,7 @@ Latency distribution:
 
     #[test]
     fn a_program_without_a_report_is_named_in_the_error() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let log = directory.path().join("log");
         let error = run_benchmark(Path::new("/bin/echo"), &plan(Operation::Put), log)
             .expect_err("echo prints no report")

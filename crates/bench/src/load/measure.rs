@@ -1,24 +1,24 @@
-//! The result of a load.
+//! The measurements of a load.
 
 use std::fmt;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// The maximum latency that is recorded exactly, in microseconds: an hour.
+/// The histogram's upper bound, in microseconds: one hour.
 const MAX_MICROS: u64 = 3_600_000_000;
 
-/// The precision of a recorded latency, in significant decimal digits.
+/// The histogram's precision, in significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// The latency, throughput and CPU time of a load.
 #[derive(Clone, Debug)]
 pub struct Measure {
-    /// The latency of each call that succeeded, in microseconds.
+    /// The latencies of successful calls, in microseconds.
     latency: Histogram<u64>,
-    /// The time from the first call to the end of the last one.
+    /// The time from the start of the first call to the end of the last.
     pub elapsed: Duration,
-    /// How many calls failed.
+    /// The number of failed calls.
     pub errors: u64,
     /// The first failure.
     pub first_error: Option<String>,
@@ -27,27 +27,26 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// An empty result.
+    /// An empty measurement.
     pub fn new() -> Self {
         let latency = Histogram::new_with_bounds(1, MAX_MICROS, SIGNIFICANT_DIGITS)
             .expect("the bounds are constant and valid");
         Self { latency, elapsed: Duration::ZERO, errors: 0, first_error: None, cpu: Duration::ZERO }
     }
 
-    /// Adds a call that succeeded.
+    /// Records a successful call.
     pub fn add_success(&mut self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latency.saturating_record(micros.clamp(1, MAX_MICROS));
     }
 
-    /// Adds a call that failed.
+    /// Records a failed call.
     pub fn add_failure(&mut self, error: impl FnOnce() -> String) {
         self.errors += 1;
         self.first_error.get_or_insert_with(error);
     }
 
-    /// Adds the result of another client of the same load. It ran at the same time, so the elapsed
-    /// time does not change.
+    /// Merges the results of a client that ran concurrently. The elapsed time does not change.
     pub fn add_concurrent(&mut self, other: &Measure) {
         self.latency.add(&other.latency).expect("all histograms have the same bounds");
         self.errors += other.errors;
@@ -56,14 +55,14 @@ impl Measure {
         }
     }
 
-    /// Adds the result of a load that ran at another time. Elapsed times and CPU times are summed.
+    /// Merges the results of a load that ran at another time, summing elapsed and CPU times.
     pub fn add_sequential(&mut self, later: &Measure) {
         self.add_concurrent(later);
         self.elapsed += later.elapsed;
         self.cpu += later.cpu;
     }
 
-    /// How many calls succeeded.
+    /// The number of successful calls.
     pub fn successes(&self) -> u64 {
         self.latency.len()
     }
@@ -73,7 +72,7 @@ impl Measure {
         ratio(self.successes() as f64, self.elapsed.as_secs_f64())
     }
 
-    /// A quantile (0 to 1) of the latency, in milliseconds: 0.99 is the 99th percentile.
+    /// The latency at a quantile from 0 to 1, in milliseconds. 0.99 gives p99.
     pub fn latency_ms(&self, quantile: f64) -> f64 {
         self.latency.value_at_quantile(quantile) as f64 / 1000.0
     }

@@ -1,9 +1,9 @@
-//! A load: many clients that repeat one operation.
+//! A closed-loop load generator: many clients that repeat one operation.
 //!
-//! [`run`] executes a [`Plan`] and returns a [`Measure`]. Many clients share a connection, since
-//! opening and serving many sockets is not what is measured. All clients are tasks on the caller's
-//! runtime. A runtime with one thread needs the least CPU time, which matters if the nodes run on
-//! the same machine.
+//! [`run`] executes a [`Plan`] and returns a [`Measure`]. Clients share connections, because the
+//! cost of serving many sockets is not what is being measured. All clients are tasks on the
+//! caller's runtime. A single-threaded runtime uses the least CPU time, which matters if the nodes
+//! run on the same machine.
 
 mod benchmark;
 mod measure;
@@ -35,19 +35,19 @@ pub enum LoadError {
     /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The CPU time of a process could not be read, or etcd's tool could not be run.
+    /// A process's CPU time could not be read, or etcd's tool could not be run.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The output of etcd's tool cannot be read.
+    /// The output of etcd's tool could not be parsed.
     #[error("{program} printed no complete report; is it etcd's benchmark? It printed:\n{log}")]
     NoReport {
         /// The tool's path.
         program: String,
-        /// The last lines that it printed.
+        /// The last lines of its output.
         log: String,
     },
-    /// A connection could not be made.
-    #[error("{endpoint} does not answer ({reason}): does the node run?")]
+    /// A node is unreachable.
+    #[error("{endpoint} is unreachable ({reason}); is the node running?")]
     Unreachable {
         /// The node.
         endpoint: String,
@@ -56,12 +56,12 @@ pub enum LoadError {
     },
 }
 
-/// Runs a load to its end. Failed calls are counted in the result.
+/// Runs a load to completion. Failed calls are counted in the result.
 ///
 /// # Errors
 ///
-/// [`LoadError`]. The load has not started then, except if the error comes from reading the CPU
-/// time at the end.
+/// [`LoadError`]. Except for a failure to read the CPU time at the end, an error means that the
+/// load did not start.
 pub async fn run(plan: &Plan) -> Result<Measure, LoadError> {
     plan.check()?;
     let connections = connect(plan).await?;
@@ -79,14 +79,14 @@ pub async fn run(plan: &Plan) -> Result<Measure, LoadError> {
     }
     let mut all = Measure::new();
     while let Some(one) = clients.join_next().await {
-        all.add_concurrent(&one.expect("a client neither panics nor is cancelled"));
+        all.add_concurrent(&one.expect("client task panicked or was cancelled"));
     }
     all.elapsed = began.elapsed();
     all.cpu = total_cpu(&plan.pids)?.saturating_sub(cpu_before);
     Ok(all)
 }
 
-/// The state that all clients of a load share.
+/// The state shared by all clients of a load.
 struct Shared {
     plan: Plan,
     values: Values,
@@ -95,7 +95,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Takes the number of the next call. `None` if the load is over.
+    /// Claims the next call number, or returns `None` if the load is over.
     fn next_call(&self, began: Instant) -> Option<u64> {
         let call = self.next.fetch_add(1, Ordering::Relaxed);
         let continues = match self.plan.limit {
@@ -122,7 +122,7 @@ impl Shared {
     }
 }
 
-/// Returns the connections of a plan, after a call has shown that their nodes answer.
+/// Opens a plan's connections, and verifies with one call each that their nodes respond.
 async fn connect(plan: &Plan) -> Result<Vec<Connection>, LoadError> {
     let mut connections = Vec::new();
     for (_, endpoint) in (0..plan.connections()).zip(plan.endpoints.iter().cycle()) {
@@ -189,7 +189,7 @@ mod tests {
             pids: vec![],
         };
         let error = run(&plan).await.expect_err("no server listens there");
-        assert!(error.to_string().contains(&format!("{endpoint} does not answer")), "{error}");
+        assert!(error.to_string().contains(&format!("{endpoint} is unreachable")), "{error}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The plan of a load, and its keys and values.
+//! The parameters of a load, and its key and value generators.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use thiserror::Error;
 /// The maximum number of clients.
 const MAX_CLIENTS: usize = 100_000;
 
-/// The maximum size of a key and of a value, in bytes: etcd's limit for a request.
+/// The maximum key and value size in bytes, which is etcd's request size limit.
 const MAX_BYTES: usize = 1 << 20;
 
 /// The operation that clients repeat.
@@ -19,65 +19,65 @@ pub enum Operation {
     Put,
     /// Reads a key.
     Get {
-        /// From the node's own state, which may be old.
+        /// Whether to read the node's local state, which may be stale.
         serializable: bool,
     },
 }
 
-/// The client library that the load imitates. The clients are always those of `kvbench`, written in
-/// Rust. They use connections and packets as this library does.
+/// The client library whose use of connections and packets the load imitates. The clients
+/// themselves are always `kvbench`'s own, written in Rust.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Client {
-    /// etcd's Go client: a call is one packet, and each connection leads to one node
+    /// etcd's Go client: one packet per call, and each connection goes to one node
     Go,
-    /// The crate etcd-client: a call is several packets, and all clients share one connection to
+    /// The etcd-client crate: several packets per call, and all clients share one connection to
     /// each node
     Rust,
 }
 
-/// The order of the keys.
+/// The order in which keys are used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// In order, and again from the first key after the last. So as many calls as there are keys
-    /// use each key once.
+    /// In order, wrapping around after the last key. With as many calls as keys, each key is used
+    /// once.
     Sequential,
-    /// Pseudorandom, the same in each run.
+    /// Pseudorandom, with the same sequence in every run.
     Random,
 }
 
 /// When a load ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// After this number of calls by all clients together.
+    /// After this many calls in total.
     Calls(u64),
-    /// After this time. Calls in progress are completed.
+    /// After this duration. Calls in flight are completed.
     Time(Duration),
 }
 
-/// A load.
+/// The parameters of a load.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The operation that clients repeat.
     pub operation: Operation,
-    /// The nodes, as `host:port`. The connections are distributed among them.
+    /// The nodes, as `host:port`. Connections are spread across them.
     pub endpoints: Vec<String>,
-    /// The kind of the clients.
+    /// The client library to imitate.
     pub client: Client,
-    /// The number of clients. Each has one call at a time.
+    /// The number of clients. Each has one call in flight.
     pub clients: usize,
-    /// The maximum number of clients on one connection of [`Client::Go`].
+    /// The maximum number of clients per connection with [`Client::Go`].
     pub clients_per_connection: usize,
-    /// When it ends.
+    /// When the load ends.
     pub limit: Limit,
-    /// The number of different keys.
+    /// The number of distinct keys.
     pub keys: u64,
-    /// Their order.
+    /// The order in which keys are used.
     pub order: Order,
-    /// The length of each key in bytes.
+    /// The key size in bytes.
     pub key_size: usize,
-    /// The length of each value in bytes.
+    /// The value size in bytes.
     pub value_size: usize,
-    /// The time limit of a call, after which it counts as failed.
+    /// The timeout after which a call counts as failed.
     pub call_timeout: Duration,
     /// The processes whose CPU time is measured.
     pub pids: Vec<u32>,
@@ -87,15 +87,15 @@ pub struct Plan {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum PlanError {
     /// There is no endpoint.
-    #[error("no endpoint is given: name one node at least, as host:port")]
+    #[error("no endpoint given; specify at least one node as host:port")]
     NoEndpoint,
     /// An endpoint is malformed.
-    #[error("the endpoint {0:?} is not host:port, such as 127.0.0.1:2379 (http:// may precede)")]
+    #[error("the endpoint {0:?} is not host:port, such as 127.0.0.1:2379 (http:// is optional)")]
     BadEndpoint(String),
-    /// A number is out of its range.
+    /// A parameter is out of range.
     #[error("{what} is {is}, but must be from {least} to {most}")]
     OutOfRange {
-        /// The name of the number.
+        /// The parameter's name.
         what: &'static str,
         /// Its value.
         is: u64,
@@ -107,11 +107,11 @@ pub enum PlanError {
 }
 
 impl Plan {
-    /// Checks the plan.
+    /// Validates the plan.
     ///
     /// # Errors
     ///
-    /// The first error.
+    /// The first problem found.
     pub fn check(&self) -> Result<(), PlanError> {
         if self.endpoints.is_empty() {
             return Err(PlanError::NoEndpoint);
@@ -155,8 +155,7 @@ fn is_host_and_port(endpoint: &str) -> bool {
     plain(host) && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
-/// The key of call number `call`, of `keys` different keys: a decimal number, padded with zeros to
-/// `size` bytes.
+/// The key for call number `call`: one of `keys` decimal numbers, zero-padded to `size` bytes.
 pub(super) fn key_of(call: u64, order: Order, keys: u64, size: usize) -> Bytes {
     let number = match order {
         Order::Sequential => call % keys,
@@ -165,8 +164,8 @@ pub(super) fn key_of(call: u64, order: Order, keys: u64, size: usize) -> Bytes {
     format!("{number:0size$}").into()
 }
 
-/// Random values of one size, the same in each run. They are parts of one text, so they cost no
-/// time, and cannot be compressed.
+/// Incompressible values of a fixed size, the same in every run. They are slices of one random
+/// buffer, so generating them is free.
 pub(super) struct Values {
     text: Bytes,
     size: usize,
@@ -179,14 +178,14 @@ impl Values {
         Values { text: bytes.take(size + DIFFERENT_VALUES).collect(), size }
     }
 
-    /// The value of call number `call`.
+    /// The value for call number `call`.
     pub fn of(&self, call: u64) -> Bytes {
         let start = (mix(call) % (self.text.len() - self.size) as u64) as usize;
         self.text.slice(start..start + self.size)
     }
 }
 
-/// The number of different keys with `size` decimal digits.
+/// The number of distinct keys with `size` decimal digits.
 pub(super) fn max_keys(size: usize) -> u64 {
     u32::try_from(size).ok().and_then(|digits| 10_u64.checked_pow(digits)).unwrap_or(u64::MAX)
 }
@@ -232,7 +231,7 @@ mod tests {
 
     #[test]
     fn errors_are_named() {
-        let message = |plan: Plan| plan.check().expect_err("is rejected").to_string();
+        let message = |plan: Plan| plan.check().expect_err("plan should be invalid").to_string();
         assert!(message(Plan { endpoints: vec![], ..plan() }).contains("no endpoint"));
         for endpoint in ["a", "a:", "a:0", "http://a:1", ":1", "a:99999"] {
             let message = message(Plan { endpoints: vec![endpoint.into()], ..plan() });

@@ -1,8 +1,5 @@
-//! An acknowledged write is in the committed log exactly once, and the client got the right
-//! result. A write that was reported as not done is never applied.
-//!
-//! The check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from
-//! the earlier facts.
+//! An acknowledged write is in the committed log exactly once, and its client got the right result.
+//! A write that was reported as failed is never applied.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +9,10 @@ use raft_core::Position;
 use super::{Fact, Invariant, Known};
 use crate::workload::{Outcome, Request, Tag, tag_of};
 
-/// Checks the writes that clients got an answer to.
+/// Checks the writes whose clients got a response.
 #[derive(Debug, Default)]
 pub struct AcknowledgedWrites {
-    /// The tags (unique numbers) of the writes that were reported as not done.
+    /// The tags of the writes that were reported as failed.
     not_written: BTreeSet<Tag>,
 }
 
@@ -55,9 +52,7 @@ impl AcknowledgedWrites {
             }
             if self.not_written.contains(tag) {
                 let index = applied.index;
-                return Err(format!(
-                    "{tag} was reported as not done, but entry {index} applied it"
-                ));
+                return Err(format!("{tag} was reported as failed, but entry {index} applied it"));
             }
         }
         Ok(())

@@ -1,7 +1,4 @@
-//! Checks of committed entries, and of the copies that a commit needs.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of the commit index, and of the replication that a commit requires.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +9,8 @@ use raft_storage::LogWrite;
 
 use super::{Disk, Fact, Invariant, Known};
 
-/// The commit index "increases monotonically" while a process runs, and never passes the end of
-/// the log.
+/// The commit index "increases monotonically" within a process's lifetime, and never passes the end
+/// of the log.
 #[derive(Debug, Default)]
 pub struct CommitOrder {
     /// The last commit index of each process.
@@ -33,7 +30,7 @@ impl Invariant for CommitOrder {
         let Status { id, commit, last, .. } = status;
         let before = self.commits.insert(*id, *commit).unwrap_or_default();
         if *commit < before {
-            return Err(format!("{id} goes back from commit index {before} to {commit}"));
+            return Err(format!("{id}'s commit index regressed from {before} to {commit}"));
         }
         if *commit > last.index {
             return Err(format!("{id} has commit index {commit} and a log up to {last}"));
@@ -42,13 +39,12 @@ impl Invariant for CommitOrder {
     }
 }
 
-/// A committed entry is on the disks of a majority of each set of voters in force, and the last
-/// one is of the leader's own term. The disks are compared whenever the highest commit index
-/// rises.
+/// A committed entry is durable on a quorum of every active voter set, and the last committed entry
+/// is from the leader's own term. Checked whenever the highest commit index advances.
 #[derive(Debug, Default)]
 pub struct CommitQuorum {
-    /// The membership of each node at its previous status, and the version of it. Between two
-    /// statuses, a leader may commit entries by this membership and then append another one.
+    /// Each node's membership at its previous status, with its version. Between two statuses, a
+    /// leader may commit entries under this membership and then append another one.
     memberships: BTreeMap<NodeId, (u64, Membership)>,
 }
 
@@ -57,7 +53,7 @@ impl Invariant for CommitQuorum {
         let status = match fact {
             Fact::Status { status } => status,
             Fact::Booted { node, .. } => {
-                // A new process counts the versions of its membership from the start.
+                // Membership versions start over when a process restarts.
                 self.memberships.remove(node);
                 return Ok(());
             }
@@ -92,7 +88,7 @@ impl Invariant for CommitQuorum {
     }
 }
 
-/// The positions that may have been committed: the one of the leader's own term, or of any term if
+/// The positions that may have been committed: the one in the leader's own term, or in any term if
 /// the leader has stepped down since the commit.
 fn possible_positions(known: &Known, status: &Status) -> Vec<Position> {
     let index = status.commit;
@@ -103,14 +99,14 @@ fn possible_positions(known: &Known, status: &Status) -> Vec<Position> {
     terms.map(|term| Position { term, index }).collect()
 }
 
-/// The entries that a leader counts as copied to its peers (`matchIndex`) are on the peers' disks.
-/// The entries that a node counts as durable are on its own disk.
+/// A peer has on disk every entry up to the leader's match index for it (`matchIndex`), and a node
+/// has on disk every entry up to its own durable index.
 ///
-/// A wrong commit needs more than one missing copy. This property checks each copy alone, as soon
-/// as a node counts it.
+/// It takes more than one missing copy to cause a wrong commit. This invariant checks each copy
+/// individually, as soon as it is counted.
 #[derive(Debug, Default)]
 pub struct CountedCopies {
-    /// What each leader last counted on its peers, and in which term.
+    /// Each leader's term and match indexes at its last status.
     counted: BTreeMap<NodeId, (Term, Vec<(NodeId, Index)>)>,
 }
 
@@ -126,7 +122,7 @@ impl Invariant for CountedCopies {
 }
 
 impl CountedCopies {
-    /// Records what the leader counts on its peers. Returns whether that has changed.
+    /// Records the leader's match indexes. Returns whether they changed.
     fn record_counts(&mut self, status: &Status) -> bool {
         let (term, counted) = self.counted.entry(status.id).or_default();
         let now = || status.peers.iter().map(|peer| (peer.id, peer.matched));
@@ -156,8 +152,8 @@ fn check_own_copy(known: &Known, status: &Status) -> Result<(), String> {
     ))
 }
 
-/// Checks that a peer has the entries that the leader counts on it. A peer in a later term may
-/// have replaced them since.
+/// Checks that a peer has the entries up to its match index. A peer in a later term may have
+/// overwritten them since.
 fn check_copy_of_peer(known: &Known, status: &Status, peer: &PeerStatus) -> Result<(), String> {
     let (term, matched) = (status.hard_state.term, peer.matched);
     let (Some(theirs), Some(own)) = (known.disks.get(&peer.id), known.disks.get(&status.id)) else {
@@ -170,7 +166,7 @@ fn check_copy_of_peer(known: &Known, status: &Status, peer: &PeerStatus) -> Resu
         return Ok(());
     }
     Err(format!(
-        "{} leads term {term} and counts {matched} on {}, whose disk holds {} and a log up to {}",
+        "{} leads term {term} with match index {matched} for {}, which has {} and a log up to {}",
         status.id,
         peer.id,
         theirs.hard_state,
@@ -188,20 +184,19 @@ fn has_copy(theirs: &Disk, own: &Disk, term: Term, matched: Index) -> bool {
     theirs.hard_state.term == term && theirs.log.last().index >= matched && is_same
 }
 
-/// A node without all committed entries cannot be elected. Leader Completeness depends on this.
+/// A node that lacks a committed entry cannot be elected. Leader Completeness depends on this.
 ///
-/// Assume that all processes ended now. A node could campaign with the log and the membership on
-/// its disk, and each node whose log is not ahead could vote for it. If the node lacks a
-/// committed entry, these voters must not be a majority, whether it campaigns or not. This holds
-/// across changes of the membership too, since their majorities overlap.
+/// Suppose all processes crashed now. Any node could campaign with the log and membership on its
+/// disk, and every node whose log is not ahead could vote for it. If the node lacks a committed
+/// entry, those voters must not form a quorum, whether or not it actually campaigns. This also
+/// holds across membership changes, because consecutive quorums overlap.
 ///
-/// The disks are compared when the highest commit index rises, and when a disk has lost or
-/// replaced entries.
+/// Checked when the highest commit index advances, and when a disk loses or overwrites entries.
 #[derive(Debug, Default)]
 pub struct Electable {
     /// The highest position that a leader has committed.
     committed: Option<Position>,
-    /// A disk has lost or replaced entries since the last comparison.
+    /// A disk has lost or overwritten entries since the last check.
     has_lost: bool,
 }
 
@@ -224,8 +219,8 @@ impl Invariant for Electable {
     }
 }
 
-/// The position that a leader has just committed. The term is read from its disk. An entry that is
-/// not on the disk yet is of the leader's own term.
+/// The position that a leader has just committed. The term is read from its disk; an entry that is
+/// not on disk yet must be from the leader's own term.
 fn newly_committed(known: &Known, status: &Status) -> Option<Position> {
     if status.role != RoleName::Leader || status.commit <= known.commit {
         return None;
@@ -260,7 +255,7 @@ fn check_candidates(committed: Position, disks: &BTreeMap<NodeId, Disk>) -> Resu
     Ok(())
 }
 
-/// Whether a node could win an election now, by the disks alone.
+/// Whether a node could win an election now, judging only by the disks.
 fn can_be_elected(node: NodeId, log: &LogSummary, disks: &BTreeMap<NodeId, Disk>) -> bool {
     let membership = log.membership();
     let may_campaign = membership.is_voter(node) || log.membership_before_last().is_voter(node);

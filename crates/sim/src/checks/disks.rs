@@ -1,7 +1,4 @@
-//! Checks of what disks hold, and of what nodes promise to others.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Durability invariants: what is on disk, and what nodes promise to each other.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +8,8 @@ use raft_storage::{LogWrite, RecoveredLog};
 
 use super::{Disk, Fact, Invariant, Known};
 
-/// After a crash a log store holds all that was synced, and a prefix of the group that was being
-/// written, which may be empty (the contract of
-/// [`LogStore::write`](raft_storage::LogStore::write)).
+/// After a crash, a log store holds everything that was synced, plus a possibly empty prefix of the
+/// group in flight. This is the contract of [`LogStore::write`](raft_storage::LogStore::write).
 pub fn disk_keeps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
@@ -50,8 +46,9 @@ fn one_by_one(group: &[LogWrite]) -> impl Iterator<Item = LogWrite> {
     })
 }
 
-/// No entry is on a disk before its term. Term, vote and log are one ordered stream of writes.
-/// Otherwise a crash could leave a node with entries of a term in which it can vote again.
+/// No entry reaches the disk before its term does: hard state and log form one ordered stream of
+/// writes. Otherwise a crash could leave a node with entries from a term in which it can vote
+/// again.
 pub fn terms_before_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Synced { node, group } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
@@ -73,8 +70,8 @@ pub fn terms_before_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String
     Ok(())
 }
 
-/// What a message promises is on the sender's disk when it is sent ("updated on stable storage
-/// before responding to RPCs").
+/// Anything a message promises is durable on the sender before it is sent ("updated on stable
+/// storage before responding to RPCs").
 pub fn durable_promises(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else {
@@ -82,7 +79,7 @@ pub fn durable_promises(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     };
     let Disk { hard_state, log, .. } = disk;
     let is_durable = match (hard_state_in(message), acknowledged(&message.body)) {
-        // A disk in a later term has held the promised hard state.
+        // If the disk is in a later term, the promised hard state was durable earlier.
         (Some(promised), _) => *hard_state == promised || hard_state.term > promised.term,
         (None, Some(matched)) => hard_state.term >= message.term && log.last().index >= matched,
         (None, None) => true,
@@ -105,7 +102,7 @@ fn acknowledged(body: &Body) -> Option<Index> {
 /// Acknowledged entries stay on a node's disk until the leader of a later term replaces them. A
 /// leader never deletes entries of its log, so no follower has to delete them in the leader's term.
 ///
-/// A leader counts an acknowledgement for its whole term. If an old snapshot or a delayed append
+/// A leader relies on an acknowledgement for its whole term. If an old snapshot or a delayed append
 /// removed acknowledged entries in that term, the leader would count a copy that does not exist.
 #[derive(Debug, Default)]
 pub struct KeptPromises {
@@ -176,7 +173,7 @@ mod tests {
     fn found(writes: &[LogWrite]) -> RecoveredLog {
         let fresh = fresh();
         let mut disk = Disk { hard_state: fresh.hard_state, log: fresh.log, in_flight: Vec::new() };
-        writes.iter().for_each(|write| disk.write(write).expect("the writes fit"));
+        writes.iter().for_each(|write| disk.write(write).expect("apply write"));
         let committed = disk.log.base().index;
         RecoveredLog { hard_state: disk.hard_state, log: disk.log, committed, cut_off_bytes: 0 }
     }

@@ -1,7 +1,4 @@
-//! Checks of terms, votes and leaders.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of terms, votes and leaders.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +8,7 @@ use raft_storage::LogWrite;
 
 use super::{Fact, Invariant, Known, leader_in};
 
-/// A term has at most one leader. A node that sends a message that only leaders send counts as a
-/// leader.
+/// A term has at most one leader. Any node that sends a leader-only message counts as a leader.
 #[derive(Debug, Default)]
 pub struct ElectionSafety(Leaders);
 
@@ -22,8 +18,8 @@ impl Invariant for ElectionSafety {
     }
 }
 
-/// A node votes once in a term, by its messages and by its disk, also after a crash. The term and
-/// the vote on its disk never go back.
+/// A node votes at most once per term, even across a crash, judging by both its messages and its
+/// disk. The hard state on its disk never regresses.
 #[derive(Debug, Default)]
 pub struct OneVote(Votes);
 
@@ -40,7 +36,9 @@ impl Invariant for OneVote {
                     let forgets_vote = last.vote.is_some() && hard_state.vote.is_none();
                     if hard_state.term < last.term || (hard_state.term == last.term && forgets_vote)
                     {
-                        return Err(format!("{node} goes back from {last} to {hard_state}"));
+                        return Err(format!(
+                            "{node}'s hard state regressed from {last} to {hard_state}"
+                        ));
                     }
                     self.0.report(node, *hard_state)?;
                     last = *hard_state;
@@ -52,8 +50,7 @@ impl Invariant for OneVote {
     }
 }
 
-/// A leader has the votes of a majority of each set of voters in force, and the votes are on their
-/// disks.
+/// A leader has durable votes from a quorum of every active voter set.
 #[derive(Debug, Default)]
 pub struct ElectionQuorum {
     /// The leaders whose votes were counted.
@@ -86,9 +83,9 @@ impl Invariant for ElectionQuorum {
     }
 }
 
-/// A leader without a vote in a committed membership steps down ("the leader steps down once it
-/// has committed" the configuration that it is not part of). Otherwise it would continue to lead
-/// a cluster that it has left.
+/// A leader that is not a voter in the committed membership steps down ("the leader steps down once
+/// it has committed" the configuration that it is not part of). Otherwise it would keep leading a
+/// cluster that it has left.
 pub fn voteless_leaders(_: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let is_committed = status.commit >= status.membership_index;

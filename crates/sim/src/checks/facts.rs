@@ -1,5 +1,5 @@
-//! The facts that the checks use, and what is known from them: the committed log, and what is on
-//! each disk.
+//! The facts that the invariants consume, and the global state accumulated from them, such as the
+//! committed log and the contents of each disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +17,24 @@ use super::{leader_in, revision_of};
 use crate::admin::AdminAnswer;
 use crate::workload::{OpId, Outcome, Request, Tag, tag_of};
 
-/// Something that has certainly happened. It was observed on a disk, on the network or at a
-/// client.
+/// An event that was observed on a disk, on the network or at a client.
 #[derive(Clone, Copy, Debug)]
 pub enum Fact<'a> {
     /// A process started and read its log.
     Booted {
         /// The node.
         node: NodeId,
-        /// The content of the log.
+        /// The recovered log.
         found: &'a RecoveredLog,
     },
-    /// A node gave a group of writes to its disk.
+    /// A node submitted a group of writes to its disk.
     Writing {
         /// The node.
         node: NodeId,
         /// The group.
         group: &'a [LogWrite],
     },
-    /// The last group that a node gave to its disk is on stable storage.
+    /// The last group that a node submitted is on stable storage.
     Synced {
         /// The node.
         node: NodeId,
@@ -53,7 +52,7 @@ pub enum Fact<'a> {
         /// The last entry that the newest complete snapshot contains.
         snapshot: Index,
     },
-    /// A node's core has run. This is its status now.
+    /// A node's core has run, and has this status now.
     Status {
         /// The status.
         status: &'a Status,
@@ -63,7 +62,7 @@ pub enum Fact<'a> {
         /// The message.
         message: &'a Message,
     },
-    /// A node's state machine got these entries.
+    /// These entries were passed to a node's state machine.
     Applying {
         /// The node.
         node: NodeId,
@@ -74,10 +73,10 @@ pub enum Fact<'a> {
     Installed {
         /// The node.
         node: NodeId,
-        /// What the snapshot contains.
+        /// The snapshot's metadata.
         meta: &'a SnapshotMeta,
     },
-    /// The state of a node after this index has this hash.
+    /// A node's state had this hash at this index.
     Hashed {
         /// The node.
         node: NodeId,
@@ -88,14 +87,14 @@ pub enum Fact<'a> {
     },
     /// A client sent a request.
     Invoked {
-        /// The number of the request.
+        /// The request id.
         op: OpId,
         /// The tag of the write, if it has one.
         tag: Option<Tag>,
     },
     /// A client got the outcome of a request.
     Completed {
-        /// The number of the request.
+        /// The request id.
         op: OpId,
         /// The request.
         request: &'a Request,
@@ -108,34 +107,34 @@ pub enum Fact<'a> {
         lease: i64,
         /// The entry that granted it.
         granted_at: Index,
-        /// The time. The largest error of the clocks is already subtracted.
+        /// The time, already reduced by the maximum clock error.
         until: Time,
     },
-    /// A lease ended because its time had passed.
+    /// A lease expired.
     LeaseExpired {
-        /// The entry that granted or renewed the lease, from which its time was measured.
+        /// The entry that granted or last renewed the lease, which started its TTL.
         renewed_at: Index,
         /// The lease.
         lease: i64,
-        /// The entry that ended it.
+        /// The entry that expired it.
         index: Index,
         /// When the first node applied the entry.
         at: Time,
     },
-    /// A client got events of the keys that it watches.
+    /// A client received watch events.
     Watched {
-        /// The number of the watch. It stays the same when the client connects again.
+        /// The watch id, which is stable across reconnects.
         watch: u64,
-        /// What the client watches, from the first revision on that it wanted.
+        /// The client's original request, with the first revision that it wanted.
         request: &'a WatchRequest,
         /// The watch has returned all events up to this revision.
         revision: i64,
-        /// The events since the last ones.
+        /// The new events.
         events: &'a [Event],
     },
-    /// A client was notified that a watch has returned everything up to a revision.
+    /// A client received a progress notification.
     WatchProgressed {
-        /// The number of the watch.
+        /// The watch id.
         watch: u64,
         /// As for [`Fact::Watched`].
         request: &'a WatchRequest,
@@ -144,45 +143,45 @@ pub enum Fact<'a> {
         /// The revision of the notification.
         revision: i64,
     },
-    /// A watch has ended because events that it needs are compacted.
+    /// A watch was cancelled because events that it needs have been compacted.
     WatchCompacted {
-        /// The number of the watch.
+        /// The watch id.
         watch: u64,
         /// The client has all events before this revision.
         next: i64,
-        /// The lowest revision that a watch can start at, as the client was told.
+        /// The lowest revision that a watch can start at, as reported to the client.
         compact_revision: i64,
-        /// The watch had returned everything that its node had applied, and its client reads
-        /// quickly. So nothing that it needs may be compacted.
+        /// The watch had caught up with its node's applied state and its client is not slow, so
+        /// nothing that it needs may be compacted.
         is_up_to_date: bool,
     },
-    /// An operator got the answer to a request.
+    /// An operator got the response to a request.
     OperatorAnswered {
-        /// The node that answered.
+        /// The node that responded.
         node: NodeId,
-        /// The answer.
+        /// The response.
         answer: &'a AdminAnswer,
     },
-    /// The run is over. Nothing is in progress any more.
+    /// The run is over, and nothing is in flight.
     Ended,
 }
 
-/// What is known from the facts so far.
+/// The global state accumulated from all facts so far.
 #[derive(Debug, Default)]
 pub struct Known {
     /// All entries that were applied anywhere.
     pub committed: Committed,
-    /// The memberships among them, by index. The first membership of the cluster is at index 0.
+    /// The applied memberships, by index. The initial membership is at index 0.
     pub memberships: BTreeMap<Index, Membership>,
-    /// The model of the store after all these entries.
+    /// The reference model of the store, after all applied entries.
     pub model: Model,
-    /// The right result of each command among them, by the model.
+    /// The expected result of each applied command, according to the model.
     pub outcomes: BTreeMap<Index, Result<Response, KvError>>,
-    /// The users of the model after each entry that may have changed them.
+    /// The model's users after each entry that may have changed them.
     pub users: BTreeMap<Index, Users>,
-    /// The entry of each write with a tag.
+    /// Where each tagged write was applied.
     pub writes: BTreeMap<Tag, Applied>,
-    /// What is certainly on each node's disk.
+    /// What is known to be on each node's disk.
     pub disks: BTreeMap<NodeId, Disk>,
     /// The highest commit index of any node.
     pub commit: Index,
@@ -192,7 +191,7 @@ pub struct Known {
     pub leaders: BTreeSet<(Term, NodeId)>,
     /// The highest revision that any client has seen.
     pub seen_revision: i64,
-    /// For each open request, the value of [`Known::seen_revision`] when it was sent.
+    /// For each request in flight, the value of [`Known::seen_revision`] when it was sent.
     pub min_revisions: BTreeMap<OpId, i64>,
 }
 
@@ -205,7 +204,7 @@ pub struct Applied {
     pub times: u64,
 }
 
-/// The content of a node's disk.
+/// The contents of a node's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {
     /// The term and the vote.
@@ -217,7 +216,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Performs a write, if it fits the log.
+    /// Applies a write. Fails if the write is inconsistent with the log.
     pub fn write(&mut self, write: &LogWrite) -> Result<(), String> {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,

@@ -1,5 +1,5 @@
-//! A lease does not end before the time that a client was promised (Gray and Cheriton, "Leases",
-//! 1989). The check gets every [`Fact`] that the simulator observes in a run.
+//! A lease never expires before the time promised to its client (Gray and Cheriton, "Leases",
+//! 1989).
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,28 @@ use raft_core::{Index, Time};
 
 use super::{Fact, Invariant, Known};
 
-/// The promises to clients, and the leases that have expired.
+/// Tracks the promises made to clients, and the leases that have expired.
 #[derive(Debug, Default)]
 pub struct LeasePromises {
-    /// For each id the entry that granted the lease, and until when it must exist.
+    /// By lease id: the entry that granted the lease, and the time until which it must exist.
     promised: BTreeMap<i64, (Index, Time)>,
-    /// For each id the last lease that ended because of its time.
+    /// By lease id: the last lease that expired.
     expired: BTreeMap<i64, Expired>,
 }
 
-/// A lease that ended because of its time.
+/// A lease that expired.
 #[derive(Debug)]
 struct Expired {
     /// The entry that granted or renewed it.
     renewed_at: Index,
-    /// The entry that ended it.
+    /// The entry that expired it.
     index: Index,
     at: Time,
 }
 
 impl Expired {
-    /// Whether this breaks the promise that the lease that the entry `granted_at` granted exists
-    /// until `until`. The promise does not apply to another lease with the same id.
+    /// Whether this expiry breaks the promise that the lease granted by entry `granted_at` exists
+    /// until `until`. The promise does not cover another lease that reuses the id.
     fn breaks(&self, granted_at: Index, until: Time) -> bool {
         self.renewed_at <= granted_at && granted_at < self.index && self.at < until
     }

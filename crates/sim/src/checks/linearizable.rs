@@ -1,12 +1,9 @@
 //! Reads and writes are linearizable (Herlihy and Wing, 1990; Raft paper, section 8).
 //!
-//! Each answer carries the revision of the store at which it took effect, so the order of the
-//! operations is known. The revision of an answer must be at least the highest one that any client
-//! had seen when the request was sent. A read must return the state at its revision. A
-//! serializable read may return the state at any revision.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Every response carries the store revision at which its operation took effect, so the order of
+//! operations is known. That revision must be at least the highest one that any client had seen
+//! when the request was sent, and a read must return the state at its revision. A serializable read
+//! may be served at any revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +17,7 @@ use super::{Fact, Invariant, Known, revision_of};
 use crate::linearizability::{Action, Operation, check};
 use crate::workload::{AFTER_ALL_KEYS, OpId, Outcome, Request, tag_of_value};
 
-/// Compares each answer with the model.
+/// Compares each response with the model.
 pub fn linearizable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Completed { op, request, outcome } = fact else { return Ok(()) };
     // A serializable read may return any earlier state.
@@ -31,7 +28,7 @@ pub fn linearizable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
         let latest = known.model.revision();
         if revision < min_revision || revision > latest {
             return Err(format!(
-                "{op} ({request}) was answered at revision {revision}, but a client had seen \
+                "{op} ({request}) was served at revision {revision}, but a client had seen \
                  revision {min_revision} before it was sent, and the latest one is {latest}"
             ));
         }
@@ -59,7 +56,7 @@ fn check_found(known: &Known, range: &RangeRequest, found: &RangeResponse) -> Re
     let describe = |response: &RangeResponse| {
         let kvs: Vec<String> = response.kvs.iter().map(|kv| format!("[{kv}]")).collect();
         let more = if response.more { " and more" } else { "" };
-        format!("{}{more} ({} in all)", kvs.join(" "), response.count)
+        format!("{}{more} (count {})", kvs.join(" "), response.count)
     };
     Err(format!(
         "a read at revision {} served at {} found {}, not {}",
@@ -87,16 +84,16 @@ fn check_rejected(
     Err(format!("a read at revision {} was rejected: {error}", range.revision))
 }
 
-// The history of each key is linearizable (Herlihy and Wing, 1990). This check uses only the values
-// in the answers to clients, not the revisions.
-
-/// The history so far. The time is the number of facts about clients.
+// Each key's history is linearizable (Herlihy and Wing, 1990). This is a black-box check: it uses
+// only the values in responses, not the revisions.
+//
+// Time is a logical clock that ticks at every invocation and response.
 #[derive(Debug, Default)]
 pub struct LinearizableKeys {
     time: u64,
     began: BTreeMap<OpId, u64>,
     history: Vec<Operation<Bytes, u64>>,
-    /// The range deletions without an answer: the first key of each, and its start time.
+    /// The indeterminate range deletes: the first key and the invocation time of each.
     unanswered_range_deletions: Vec<(Bytes, u64)>,
 }
 
@@ -157,8 +154,8 @@ impl LinearizableKeys {
         self.history.extend(actions.into_iter().map(operation));
     }
 
-    /// A range deletion without an answer may have deleted any key of its range, including keys
-    /// that were written later.
+    /// An indeterminate range delete may have deleted any key in its range, including keys that
+    /// were written later.
     fn add_unanswered_range_deletions(&mut self) {
         let keys: BTreeSet<Bytes> = self.history.iter().map(|done| done.key.clone()).collect();
         for (from, began) in std::mem::take(&mut self.unanswered_range_deletions) {
@@ -173,12 +170,12 @@ impl LinearizableKeys {
     }
 }
 
-/// The effects of a write on keys. Without an answer these are all effects that it may have had.
+/// The effects of a write on keys. Without a response, returns all effects that it may have had.
 fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
     match (operation, outcome) {
         (_, Outcome::Written(_, Err(_))) => Vec::new(),
-        // When a lease ends, its keys are deleted without a request of a client. So this check
-        // leaves keys with leases out. Clients read them only together with other keys.
+        // An expiring lease deletes its keys without a client request, so this check skips keys
+        // with leases. Clients read those keys only as part of a range.
         (Write::Put(put), _) if put.lease != 0 => Vec::new(),
         (Write::Put(put), _) => step(&RequestOp::Put(put.clone()), None),
         (Write::DeleteRange(delete), Outcome::Written(_, Ok(Response::DeleteRange(done))))
@@ -204,7 +201,7 @@ fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
     }
 }
 
-/// The effects of a transaction. Without an answer these are all effects that it may have had.
+/// The effects of a transaction. Without a response, returns all effects that it may have had.
 fn steps(txn: &TxnRequest, done: Option<&TxnResponse>) -> Vec<(Bytes, Action<u64>)> {
     let Some(done) = done else {
         return txn.success.iter().chain(&txn.failure).flat_map(|op| step(op, None)).collect();
@@ -215,7 +212,7 @@ fn steps(txn: &TxnRequest, done: Option<&TxnResponse>) -> Vec<(Bytes, Action<u64
 
 fn step(op: &RequestOp, answer: Option<&ResponseOp>) -> Vec<(Bytes, Action<u64>)> {
     match (op, answer) {
-        // This put keeps the present value.
+        // This put keeps the current value.
         (RequestOp::Put(put), _) if put.ignore_value => Vec::new(),
         (RequestOp::Put(put), _) => vec![(put.key.clone(), Action::Write(number(&put.value)))],
         (RequestOp::DeleteRange(delete), _) => {
@@ -227,7 +224,7 @@ fn step(op: &RequestOp, answer: Option<&ResponseOp>) -> Vec<(Bytes, Action<u64>)
     }
 }
 
-/// Whether this deletes a key and all later ones. Otherwise it deletes one key.
+/// Whether this deletes a key and all later keys, as opposed to a single key.
 fn deletes_range(delete: &DeleteRangeRequest) -> bool {
     delete.range.range_end.starts_with(AFTER_ALL_KEYS)
 }
@@ -292,7 +289,7 @@ mod tests {
             history.accepts(&Fact::Invoked { op: OpId(op), tag: None });
         }
         history.accepts(&completed(1, &read, &found(3, 2)));
-        // This request was sent before any client saw revision 3, so its answer may be older.
+        // This request was sent before any client saw revision 3, so its response may be older.
         history.accepts(&completed(2, &read, &found(2, 1)));
         history.accepts(&Fact::Invoked { op: OpId(4), tag: None });
         history.rejects(&completed(4, &read, &found(2, 1)));

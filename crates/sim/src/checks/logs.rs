@@ -1,7 +1,4 @@
-//! Checks of what the logs hold, and of what leaders send and write.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of the log, and of what leaders send and write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +8,8 @@ use raft_storage::LogWrite;
 
 use super::{Disk, Fact, Invariant, Known};
 
-/// Two logs with the same index and term at one entry are equal up to it. Each written entry is
-/// compared.
+/// If two logs have an entry with the same index and term, they are identical up to that entry.
+/// Checked for every entry that is written.
 #[derive(Debug, Default)]
 pub struct LogMatching(Entries);
 
@@ -23,7 +20,7 @@ impl Invariant for LogMatching {
             return Ok(());
         }
         let Some(before) = known.disks.get(node) else { return Ok(()) };
-        // The disk between two writes of the group. Most groups are one write.
+        // The disk's state between two writes of the group. Most groups have only one write.
         let mut between = None;
         for (position, write) in group.iter().enumerate() {
             let disk = between.as_ref().unwrap_or(before);
@@ -44,11 +41,11 @@ impl Invariant for LogMatching {
     }
 }
 
-/// A leader never overwrites or deletes entries in its log, it only appends. It may purge the
-/// start of the log, which a snapshot replaces.
+/// A leader only appends; it never overwrites or deletes entries in its log. It may purge a prefix
+/// that a snapshot covers.
 ///
-/// All that it wrote before its election is on its disk by then. So each write of a leader must
-/// continue the log on the disk.
+/// Everything it wrote before its election is durable by then, so each write must extend the log on
+/// its disk.
 #[derive(Debug, Default)]
 pub struct LeaderAppendOnly {
     /// The term of each leader, and the end of its log at its last status.
@@ -144,11 +141,11 @@ impl Invariant for LeaderCompleteness {
     }
 }
 
-/// A leader sends only entries of its own log. Entries that it read from its disk for a slow
-/// follower may have been replaced before they are sent.
+/// A leader sends only entries from its own log. The risk is that entries read from disk for a slow
+/// follower are overwritten before they are sent.
 ///
-/// A leader replaces nothing, and all earlier replacements are on its disk. So the messages are
-/// compared with the log on the disk, up to its end.
+/// A leader overwrites nothing, and all earlier overwrites are durable, so messages are compared
+/// with the log on disk, as far as that log goes.
 pub fn own_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Body::Append { prev, entries, .. } = &message.body else { return Ok(()) };

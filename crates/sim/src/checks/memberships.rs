@@ -1,17 +1,14 @@
-//! Checks of the membership and its changes.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of membership changes.
 
 use raft_core::{Entry, EntryKind, LogSummary, Membership, NodeId, Status};
 use raft_storage::LogWrite;
 
 use super::{Disk, Fact, Known};
 
-/// The membership in force is that of the last membership entry in the log, or of the snapshot
-/// that the log begins after ("a server always uses the latest configuration in its log,
-/// regardless of whether the entry is committed"). A node is compared with its disk when all its
-/// writes are done.
+/// The active membership comes from the last membership entry in the log, or else from the snapshot
+/// that precedes the log ("a server always uses the latest configuration in its log, regardless of
+/// whether the entry is committed"). A node is compared with its disk whenever it has no writes in
+/// flight.
 pub fn membership_in_force(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&status.id) else { return Ok(()) };
@@ -34,7 +31,7 @@ fn is_all_written(status: &Status, disk: &Disk) -> bool {
         && disk.in_flight.is_empty()
 }
 
-/// Two consecutive memberships in a log always have overlapping majorities.
+/// Two consecutive memberships in a log always have overlapping quorums.
 pub fn membership_steps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let Some(before) = log.meta_at(entry.index.prev()) else { return Ok(()) };
@@ -57,7 +54,7 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
     match (before.is_joint(), next.is_joint()) {
         (false, false) if changed > 1 => Err("several voters change without a joint phase"),
         (false, true) if next.outgoing != before.voters => {
-            Err("the outgoing voters are not those of before")
+            Err("the outgoing voters differ from the previous voters")
         }
         (true, false) if changed > 0 => Err("the voters change when the joint phase ends"),
         (true, true) if changed > 0 || before.outgoing != next.outgoing => {
@@ -69,14 +66,14 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
 
 /// A leader changes the membership only after it has committed an entry of its own term.
 ///
-/// Before that it does not know what is committed. An earlier leader may have left a change in
-/// some logs. The two changes may have majorities that do not overlap, and both may be committed
+/// Until then it does not know what is committed, and an earlier leader may have left another
+/// change in some logs. The quorums of the two changes may not overlap, and both could be committed
 /// ("bug in single-server membership changes").
 pub fn changes_after_commit(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let (at, term) = (entry.position(), entry.term);
         let end = known.commit.min(entry.index.prev());
-        // A log that begins after this index cannot show the term.
+        // If the log was purged past this index, the term is unknown.
         if log.last_at_most(end, term).is_none_or(|last| last.term == term) {
             return Ok(());
         }
@@ -88,7 +85,7 @@ pub fn changes_after_commit(known: &Known, fact: &Fact<'_>) -> Result<(), String
     })
 }
 
-/// Checks each membership entry that a node has written, with its log before that entry.
+/// Checks each membership entry that a node has written against the log that precedes it.
 fn check_each_change(
     known: &Known,
     fact: &Fact<'_>,
@@ -146,7 +143,7 @@ mod tests {
         let right = Status { membership: pair, ..stale.clone() };
         history.accepts(&Fact::Status { status: &right });
         history.rejects(&Fact::Status { status: &stale });
-        // More writes are in progress and may contain another membership.
+        // More writes are in flight, and may contain another membership.
         let ahead = Status { last: Position::new(1, 2), ..stale.clone() };
         history.accepts(&Fact::Status { status: &ahead });
     }

@@ -1,15 +1,16 @@
-//! The properties that must hold in each run. They are checked while it runs.
+//! The safety invariants, which are checked continuously during every run.
 //!
 //! ```text
-//!   disks, network, clients ── Fact ──▶ each Invariant (with the Known facts before it)
-//!                                   └─▶ Known, for the next fact
+//!  disks, network, clients ── Fact ──▶ each Invariant (with the Known before it)
+//!                                  └─▶ Known, for the next fact
 //! ```
 //!
-//! The facts are observed outside the nodes: what is on a disk, what was sent, what a state
-//! machine got, which answer a client got. Only the status of the core (term, role, commit
-//! index …) comes from the node itself. The names of most properties cite their source.
+//! Every [`Invariant`] receives each [`Fact`], along with the [`Known`] accumulated from earlier
+//! facts. Facts are observed from outside the nodes: what is on disk, what was sent, what was
+//! applied, and which response a client got. Only the core's status (term, role, commit index and
+//! so on) is self-reported. Most invariants cite their source in their name.
 //!
-//! Checks that the golden scripts and the exhaustive check use too are in [`raft_core::safety`].
+//! Checks shared with the golden scripts and the model checker are in [`raft_core::safety`].
 
 mod acknowledged_writes;
 mod commits;
@@ -89,13 +90,13 @@ pub(crate) mod property {
     pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
 
-/// A property that must hold. A function is enough if it needs only the known facts.
+/// A property that must always hold. A stateless invariant can be a plain function.
 pub trait Invariant: Send {
     /// Checks a fact.
     ///
     /// # Errors
     ///
-    /// How the property is violated.
+    /// A description of the violation.
     fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String>;
 }
 
@@ -105,10 +106,10 @@ impl<F: FnMut(&Known, &Fact<'_>) -> Result<(), String> + Send> Invariant for F {
     }
 }
 
-/// A violated property.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the property.
+    /// The invariant's name.
     pub invariant: &'static str,
     /// How it was violated.
     pub what: String,
@@ -123,7 +124,7 @@ impl fmt::Display for Violation {
 /// All invariants of a run.
 pub struct Checks {
     known: Known,
-    /// The properties, with their names.
+    /// The invariants, with their names.
     invariants: Vec<(&'static str, Box<dyn Invariant>)>,
 }
 
@@ -173,14 +174,14 @@ impl Default for Checks {
 }
 
 impl Checks {
-    /// Checks only the property with this name, or all if none is given.
+    /// Enables only the named invariant, or all of them if `only` is `None`.
     pub fn with_only(only: Option<&str>) -> Checks {
         let mut checks = Checks::default();
         checks.invariants.retain(|(name, _)| only.is_none_or(|only| *name == only));
         checks
     }
 
-    /// The names of the properties.
+    /// The names of the enabled invariants.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + '_ {
         self.invariants.iter().map(|(name, _)| *name)
     }
@@ -189,7 +190,7 @@ impl Checks {
     ///
     /// # Errors
     ///
-    /// The first property that it violates.
+    /// The first invariant that the fact violates.
     pub fn observe(&mut self, fact: &Fact<'_>) -> Result<(), Violation> {
         for (name, invariant) in &mut self.invariants {
             let checked = invariant.check(&self.known, fact);
@@ -200,14 +201,13 @@ impl Checks {
             .map_err(|what| Violation { invariant: "writes fit the log on the disk", what })
     }
 
-    /// What is known from the facts so far.
+    /// The state accumulated from the facts so far.
     pub fn known(&self) -> &Known {
         &self.known
     }
 }
 
-/// The leader that a fact shows, with its term: by the node's status, or by a message that only
-/// leaders send.
+/// The leader and term that a fact reveals, through a node's status or a leader-only message.
 fn leader_in(fact: &Fact<'_>) -> Option<(Term, NodeId)> {
     match fact {
         Fact::Status { status } if status.role == RoleName::Leader => {

@@ -1,8 +1,8 @@
-//! Checks the versions and revisions in each answer (etcd's documentation of its data model:
-//! "key-value pairs are immutable once written; each revision is made by one transaction").
+//! Checks the versions and revisions in every response against etcd's documented data model
+//! ("key-value pairs are immutable once written; each revision is made by one transaction").
 //!
-//! These checks need no model of the store, only one answer or a comparison of two. So they also
-//! find an error that the model and the store share.
+//! These checks look only at one response or compare two. They do not use the reference model, so
+//! they also catch bugs that the model and the store share.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ use kv_statemachine::{
 use super::{Fact, Invariant, Known};
 use crate::workload::{Outcome, Request, Tag, tag_of};
 
-/// What the answers have contained so far.
+/// The versions and revisions seen in responses so far.
 #[derive(Debug, Default)]
 pub struct Mvcc {
     /// All versions, by key and revision.
     versions: BTreeMap<(Bytes, i64), KeyValue>,
-    /// The tag (unique number) of the write that created each revision.
+    /// The tag of the write that created each revision.
     writers: BTreeMap<i64, Tag>,
 }
 
@@ -49,7 +49,7 @@ impl Invariant for Mvcc {
 }
 
 impl Mvcc {
-    /// Checks the answer to a read.
+    /// Checks the response to a read.
     fn check_read(&mut self, range: &RangeRequest, found: &RangeResponse) -> Result<(), String> {
         let read_revision = if range.revision > 0 { range.revision } else { found.revision };
         if read_revision > found.revision {
@@ -76,7 +76,7 @@ impl Mvcc {
         found.kvs.iter().try_for_each(|kv| self.check_version(kv, read_revision, !range.keys_only))
     }
 
-    /// Checks the previous versions in the answer to a write.
+    /// Checks the previous versions in the response to a write.
     fn check_write(&mut self, operation: &Operation, response: &Response) -> Result<(), String> {
         match (operation, response) {
             (Operation::Put(_), Response::Put(done)) => {
@@ -95,15 +95,15 @@ impl Mvcc {
             | (Operation::RevokeLease { .. }, Response::RevokeLease { .. })
             | (Operation::RenewLease { .. }, Response::RenewLease)
             | (Operation::LeaseTime(_), Response::LeaseTime { .. }) => Ok(()),
-            _ => Err(format!("{operation:?} was answered by {response:?}")),
+            _ => Err(format!("{operation:?} got the response {response:?}")),
         }
     }
 
-    /// Checks the answer to each step of a transaction.
+    /// Checks the response to each operation of a transaction.
     fn check_txn(&mut self, txn: &TxnRequest, done: &TxnResponse) -> Result<(), String> {
         let steps = if done.succeeded { &txn.success } else { &txn.failure };
         if steps.len() != done.responses.len() {
-            return Err(format!("{} steps have {} answers", steps.len(), done.responses.len()));
+            return Err(format!("{} ops have {} responses", steps.len(), done.responses.len()));
         }
         steps.iter().zip(&done.responses).try_for_each(|step| match step {
             (RequestOp::Range(range), ResponseOp::Range(found)) => self.check_read(range, found),
@@ -114,7 +114,7 @@ impl Mvcc {
                 self.check_versions(&done.prev_kvs, done.revision)
             }
             (RequestOp::Txn(txn), ResponseOp::Txn(done)) => self.check_txn(txn, done),
-            (step, answer) => Err(format!("{step:?} was answered by {answer:?}")),
+            (step, answer) => Err(format!("{step:?} got the response {answer:?}")),
         })
     }
 
@@ -126,7 +126,7 @@ impl Mvcc {
         kvs.into_iter().try_for_each(|kv| self.check_version(kv, revision, true))
     }
 
-    /// Checks a version in an answer, with or without its value.
+    /// Checks one version in a response, with or without its value.
     fn check_version(
         &mut self,
         kv: &KeyValue,
@@ -160,9 +160,7 @@ impl Mvcc {
     fn check_writer(&mut self, tag: Tag, revision: i64) -> Result<(), String> {
         match *self.writers.entry(revision).or_insert(tag) {
             first if first == tag => Ok(()),
-            first => Err(format!(
-                "{first} and {tag} were both answered with the new revision {revision}"
-            )),
+            first => Err(format!("{first} and {tag} both created revision {revision}")),
         }
     }
 }
@@ -181,7 +179,7 @@ fn new_revision(response: &Response) -> Option<i64> {
         Response::Put(_) => true,
         Response::DeleteRange(done) => done.deleted > 0,
         Response::Txn(done) => done.responses.iter().any(changes),
-        // The answer does not say whether keys were changed.
+        // These responses do not reveal whether keys changed.
         Response::TooLarge { .. } | Response::RevokeLease { .. } | Response::LeaseTime { .. } => {
             false
         }
@@ -301,7 +299,7 @@ mod tests {
         let bare = |version| KeyValue { value: Bytes::new(), ..kv("a", 2, 4, version) };
         let keys = |version| {
             let (request, outcome) = read(0, 8, vec![bare(version)]);
-            let Request::Read(range) = request else { panic!("{request} is no read") };
+            let Request::Read(range) = request else { panic!("{request} is not a read") };
             (Request::Read(RangeRequest { keys_only: true, ..range }), outcome)
         };
         check(&mut history, &keys(2), true);
@@ -339,7 +337,7 @@ mod tests {
         let two = vec![kv("a", 2, 2, 1), kv("b", 3, 3, 1)];
         let limited = |limit| {
             let (request, outcome) = read(0, 8, two.clone());
-            let Request::Read(range) = request else { panic!("{request} is no read") };
+            let Request::Read(range) = request else { panic!("{request} is not a read") };
             (Request::Read(RangeRequest { limit, ..range }), outcome)
         };
         check(&mut history, &limited(2), true);

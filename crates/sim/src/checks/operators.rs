@@ -1,7 +1,4 @@
-//! Checks of the answers that operators get.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of the responses to operator requests.
 
 use raft_core::{Change, NodeId, Position, Term};
 use raft_driver::request::Done;
@@ -9,17 +6,17 @@ use raft_driver::request::Done;
 use super::{Fact, Known};
 use crate::admin::{AdminAnswer, AdminRequest};
 
-/// A membership change that is reported to the operator as done is committed, and it is the
-/// requested one. An uncommitted change may still be lost.
+/// A membership change that is reported as successful is committed and matches the request. An
+/// uncommitted change could still be lost.
 pub fn reported_changes(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::OperatorAnswered { node, answer } = fact else { return Ok(()) };
     let AdminRequest::Change(change) = &answer.request else { return Ok(()) };
     let checked = match &answer.result {
         Ok(Done::Changed(at)) => check_is_committed(known, change, *at),
-        Ok(_) => Err("that is no answer to a change".to_owned()),
+        Ok(_) => Err("not a response to a membership change".to_owned()),
         Err(_) => Ok(()),
     };
-    checked.map_err(|why| format!("{node} answered the operator \"{answer}\": {why}"))
+    checked.map_err(|why| format!("{node} responded \"{answer}\": {why}"))
 }
 
 fn check_is_committed(known: &Known, change: &Change, at: Position) -> Result<(), String> {
@@ -29,7 +26,7 @@ fn check_is_committed(known: &Known, change: &Change, at: Position) -> Result<()
         None => return Err(format!("{} was applied last", known.committed.last())),
     }
     let Some(next) = known.memberships.get(&at.index) else {
-        return Err("that entry is no membership".to_owned());
+        return Err("that entry is not a membership change".to_owned());
     };
     let before = known.memberships.range(..at.index).next_back();
     match before.map(|(_, before)| before.changed(change)) {
@@ -38,32 +35,31 @@ fn check_is_committed(known: &Known, change: &Change, at: Position) -> Result<()
     }
 }
 
-/// If the answer to a leadership transfer names a node as the new leader, this node became a leader
-/// after the request.
+/// The node that a successful leader transfer names did become the leader after the request.
 pub fn reported_transfers(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::OperatorAnswered { node, answer } = fact else { return Ok(()) };
     check_has_led(known, *node, answer)
-        .map_err(|why| format!("{node} answered the operator \"{answer}\": {why}"))
+        .map_err(|why| format!("{node} responded \"{answer}\": {why}"))
 }
 
 fn check_has_led(known: &Known, node: NodeId, answer: &AdminAnswer) -> Result<(), String> {
     let AdminRequest::Transfer(wanted) = answer.request else { return Ok(()) };
     let successor = match answer.result {
         Ok(Done::Transferred(successor)) => successor,
-        Ok(_) => return Err("that is no answer to a transfer".to_owned()),
+        Ok(_) => return Err("not a response to a leader transfer".to_owned()),
         Err(_) => return Ok(()),
     };
     if successor == node || wanted.is_some_and(|wanted| wanted != successor) {
-        return Err("another node was to become the leader".to_owned());
+        return Err("the wrong node became the leader".to_owned());
     }
-    // The node that got the request leads in the term of the request or in a later one. So its
-    // successor leads in a term after that of the request.
+    // The node that got the request leads in the request's term or a later one, so its successor
+    // must lead in a term after the request's.
     let first = Term(answer.request_term.0 + 1);
     let now = known.terms.get(&node).copied().unwrap_or_default();
     let mut since = known.leaders.range((first, NodeId(0))..=(now, NodeId(u64::MAX)));
     match since.any(|(_, leader)| *leader == successor) {
         true => Ok(()),
-        false => Err(format!("it led no term from {first} to {now}")),
+        false => Err(format!("the node did not lead in any term from {first} to {now}")),
     }
 }
 

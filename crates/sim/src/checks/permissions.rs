@@ -1,12 +1,13 @@
-//! A request is executed if and only if its caller is permitted at its place in the log. The place
-//! of a read is the last entry in the state that it reads. The model decides what is permitted.
+//! A request is executed if and only if its caller is authorized at the request's position in the
+//! log. For a read, that is the applied index of the state it reads. The model decides what is
+//! authorized.
 
 use kv_statemachine::KvError;
 
 use super::{Fact, Known};
 use crate::workload::{Outcome, Request};
 
-/// Compares the answers to users with the model.
+/// Compares the responses to authenticated requests with the model.
 pub fn permitted(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Completed { op, request, outcome } = fact else { return Ok(()) };
     let wrong = |place, expected: &dyn std::fmt::Debug| {

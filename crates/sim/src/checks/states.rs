@@ -1,7 +1,4 @@
-//! Checks of what state machines apply, and of the states that follow.
-//!
-//! A check gets every [`Fact`] that the simulator observes in a run, and what is [`Known`] from the
-//! earlier facts.
+//! Invariants of the applied entries and of the resulting state.
 
 use std::collections::BTreeMap;
 
@@ -66,9 +63,9 @@ impl StateMachineSafety {
     }
 }
 
-/// Applied entries are on the node's own disk. Otherwise a crash could leave a state whose log is
-/// lost. Entries before the beginning of the log are allowed: a snapshot covers them, and will
-/// replace the state.
+/// Applied entries are on the node's own disk. Otherwise a crash could leave the state ahead of the
+/// log. Entries before the start of the log are exempt: a snapshot covers them and will replace the
+/// state.
 pub fn applied_is_durable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Applying { node, entries } = fact else { return Ok(()) };
     let (Some(last), Some(disk)) = (entries.last(), known.disks.get(node)) else {
@@ -97,7 +94,7 @@ pub fn purge_bound(_: &Known, fact: &Fact<'_>) -> Result<(), String> {
 /// All nodes have the same state after the same entries.
 #[derive(Debug, Default)]
 pub struct EqualHashes {
-    /// The first hash after each index, and its node.
+    /// The first hash reported for each index, and the node that reported it.
     hashes: BTreeMap<Index, (StateHash, NodeId)>,
 }
 

@@ -1,4 +1,4 @@
-//! Helpers for the tests of the checks.
+//! Helpers for testing the invariants.
 
 use bytes::Bytes;
 use raft_core::{
@@ -9,7 +9,7 @@ use raft_storage::{LogWrite, RecoveredLog};
 
 use super::{Fact, Invariant, Known};
 
-/// Gives facts to one invariant.
+/// Feeds facts to one invariant.
 pub struct History<I> {
     pub known: Known,
     pub invariant: I,
@@ -27,12 +27,12 @@ impl<I: Invariant> History<I> {
 
     pub fn accepts(&mut self, fact: &Fact<'_>) {
         if let Err(what) = self.observe(fact) {
-            panic!("a good history is rejected: {what}");
+            panic!("a valid history was rejected: {what}");
         }
     }
 
     pub fn rejects(&mut self, fact: &Fact<'_>) -> String {
-        self.observe(fact).expect_err("a bad history is accepted")
+        self.observe(fact).expect_err("an invalid history was accepted")
     }
 
     pub fn synced(&mut self, node: u64, group: &[LogWrite]) {
@@ -49,7 +49,7 @@ pub fn membership() -> Membership {
     Membership::of_voters([1, 2, 3].map(NodeId))
 }
 
-/// What a node finds at its first start.
+/// The log that a node recovers on its first start.
 pub fn fresh() -> RecoveredLog {
     let log = LogSummary::new(SnapshotMeta::bootstrap(membership()));
     let committed = log.base().index;

@@ -1,6 +1,6 @@
-//! What clients that watch keys get: each event once and in order, and nothing that is not true
-//! (etcd's documentation of the guarantees of its API: watches are ordered, unique, reliable,
-//! atomic, resumable and bookmarkable).
+//! Watch invariants: every event is delivered exactly once and in order, and nothing spurious is
+//! delivered. etcd's API guarantees call watches ordered, unique, reliable, atomic, resumable and
+//! bookmarkable.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,7 +11,7 @@ use kv_statemachine::watch::{Event, EventKind, WatchRequest};
 
 use super::{Fact, Invariant, Known};
 
-/// The changes that a watch returns for some revisions, in order.
+/// The changes that a watch must deliver for `revisions`, in order.
 pub fn changes<'a>(
     model: &'a Model,
     request: &'a WatchRequest,
@@ -24,11 +24,10 @@ pub fn changes<'a>(
     model.changes_of(&request.range, revisions).filter(is_wanted)
 }
 
-/// Each watch returns each event of its range once, in the order in which it happened. It stays one
-/// watch when its client connects again.
+/// A watch delivers every event in its range exactly once and in order, even across reconnects.
 #[derive(Debug, Default)]
 pub struct WatchedEvents {
-    /// By the number of the watch: it has returned all events before this revision.
+    /// By watch id: all events before this revision have been delivered.
     next: BTreeMap<u64, i64>,
 }
 
@@ -70,7 +69,7 @@ impl Invariant for WatchedEvents {
     }
 }
 
-/// Whether an event says what a change did. The version before may be missing if it is compacted.
+/// Whether an event describes a change. `prev_kv` may be missing if it has been compacted.
 fn is_event_of(known: &Known, request: &WatchRequest, change: &Change, event: &Event) -> bool {
     let (kind, kv) = match &change.written {
         Some(written) => (EventKind::Put, written.clone()),
@@ -86,7 +85,7 @@ fn is_event_of(known: &Known, request: &WatchRequest, change: &Change, event: &E
     (event.kind, &event.kv) == (kind, &kv) && (has_previous || lacks_previous)
 }
 
-/// A notification of the progress is true: the client has got all events up to its revision.
+/// A progress notification is sent only after all events up to its revision.
 pub fn progress_after_events(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchProgressed { watch, request, next, revision } = *fact else { return Ok(()) };
     let latest = known.model.revision();
@@ -104,8 +103,8 @@ pub fn progress_after_events(known: &Known, fact: &Fact<'_>) -> Result<(), Strin
     }
 }
 
-/// A watch ends because of a compaction only if changes that it has yet to return are compacted. If
-/// it had returned everything before, the compaction has to wait for it.
+/// A compaction cancels a watch only if it removes changes that the watch has yet to deliver. If
+/// the watch had caught up, the compaction must wait for it.
 pub fn ended_by_compaction(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchCompacted { watch, next, compact_revision, is_up_to_date } = *fact else {
         return Ok(());
@@ -147,12 +146,12 @@ mod tests {
         ];
         for (index, write) in writes.iter().enumerate() {
             let at = Position::new(1, index as u64 + 1);
-            history.known.model.apply(write, at).expect("it is valid");
+            history.known.model.apply(write, at).expect("apply to the model");
         }
         history
     }
 
-    /// The events of the changes of `a` in these revisions.
+    /// The events for key `a` at these revisions.
     fn events(known: &Known, revisions: &[i64]) -> Vec<Event> {
         let event = |revision: &i64| {
             let written = known.model.get(&Bytes::from_static(b"a"), *revision).cloned();
@@ -186,7 +185,7 @@ mod tests {
             let mut result = Ok(());
             for revisions in updates {
                 let events = events(&history.known, revisions);
-                let revision = *revisions.last().expect("there is an event");
+                let revision = *revisions.last().expect("update has an event");
                 let request = &request();
                 let fact = Fact::Watched { watch: 1, request, revision, events: &events };
                 result = result.and(history.invariant.check(&history.known, &fact));
@@ -205,7 +204,7 @@ mod tests {
         history.rejects(&Fact::Watched { watch: 1, request, revision: 4, events: &without });
         history.accepts(&Fact::Watched { watch: 1, request, revision: 4, events: &with });
         let compact = Operation::Compact(CompactRequest { revision: 4 });
-        history.known.model.apply(&compact, Position::new(1, 5)).expect("it is valid");
+        history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
         history.accepts(&Fact::Watched { watch: 2, request, revision: 4, events: &without });
     }
 
@@ -232,7 +231,7 @@ mod tests {
         };
         history.rejects(&ended(2, 4, false));
         let compact = Operation::Compact(CompactRequest { revision: 4 });
-        history.known.model.apply(&compact, Position::new(1, 5)).expect("it is valid");
+        history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
         history.accepts(&ended(2, 4, false));
         history.rejects(&ended(4, 4, false));
         history.rejects(&ended(2, 4, true));

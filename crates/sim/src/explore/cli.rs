@@ -1,4 +1,4 @@
-//! The command `sim explore`.
+//! The `sim explore` command.
 
 use std::io::{self, Write};
 
@@ -16,26 +16,26 @@ pub struct Explore {
     /// Explore only this scenario.
     #[arg(long, value_parser = parse_scenario)]
     scenario: Option<String>,
-    /// The number of nodes. The scenarios start from states that were made for three nodes. With
-    /// more the first leader may have no followers.
+    /// The number of nodes. The scenarios' openings were written for three nodes; with more, the
+    /// first leader may have no followers.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=MAX_NODES as u64))]
     nodes: u64,
-    /// Stop exploring a scenario when it has more states than this.
+    /// Stop exploring a scenario once it exceeds this many states.
     #[arg(long, default_value_t = 20_000_000)]
     max_states: u64,
-    /// Plant the known bugs of the core, each in the scenario that is to find it.
+    /// Plant each known bug of the core in the scenario expected to catch it.
     #[cfg(feature = "planted-bugs")]
     #[arg(long)]
     bugs: bool,
-    /// Plant one bug, and print the shortest path to a violation.
+    /// Plant one bug and print the shortest counterexample.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, value_parser = parse_bug, conflicts_with = "bugs")]
     bug: Option<raft_core::Bug>,
 }
 
 impl Explore {
-    /// Explores, and prints the results. Returns whether each scenario was explored completely and
-    /// all properties hold, or, with planted bugs, whether all were found.
+    /// Runs the model checker and prints the results. Returns whether every scenario was exhausted
+    /// without a violation or, with planted bugs, whether all were caught.
     ///
     /// # Errors
     ///
@@ -60,7 +60,7 @@ impl Explore {
             states += outcome.states;
             steps += outcome.steps;
         }
-        writeln!(out, "{states} states, {steps} steps in all")?;
+        writeln!(out, "{states} states, {steps} steps in total")?;
         Ok(good)
     }
 
@@ -89,8 +89,8 @@ impl Explore {
         Ok(outcome)
     }
 
-    /// Explores with a bug: in the chosen scenario, in the one that is to find it, or in all until
-    /// one does. Returns whether it was found.
+    /// Explores with a planted bug: in the chosen scenario, else in the one expected to catch it,
+    /// else in all until one does. Returns whether the bug was caught.
     #[cfg(feature = "planted-bugs")]
     fn find(&self, bug: raft_core::Bug, out: &mut impl Write) -> io::Result<bool> {
         let known = bugs::ALL.iter().find(|case| case.bug == bug);

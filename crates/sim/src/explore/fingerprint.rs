@@ -1,12 +1,12 @@
-//! Fingerprints of values, and tables that are indexed by them.
+//! Fingerprints of values, and tables keyed by them.
 //!
-//! A state is identified by a hash of 128 bits. With ten million states the probability that two
-//! of them share a hash is below 1 in 10²⁴. The hash function is our own, so that it is the same
-//! on each machine and with each compiler.
+//! A state is identified by a 128-bit hash. With ten million states, the probability of a collision
+//! is below 1 in 10²⁴. The hash function is defined here so that it is stable across machines and
+//! compilers.
 
 use std::hash::{Hash, Hasher};
 
-/// A hash of 128 bits. It is never 0.
+/// A 128-bit hash. It is never 0.
 pub type Fingerprint = u128;
 
 /// The fingerprint of a value.
@@ -16,7 +16,7 @@ pub fn of(value: &impl Hash) -> Fingerprint {
     hasher.fingerprint()
 }
 
-/// Two lanes of 64 bits. Each step multiplies to 128 bits and folds the halves.
+/// Two 64-bit lanes. Each step does a 128-bit multiply and folds the halves.
 struct Folding {
     lanes: [u64; 2],
 }
@@ -83,7 +83,7 @@ impl Hasher for Folding {
     }
 }
 
-/// A hash table with open addressing. At most half of its slots are used.
+/// A hash table with open addressing and a load factor of at most one half.
 #[derive(Debug)]
 pub struct Table<V> {
     /// One key for each slot; 0 marks an empty slot. The number of slots is a power of two.
@@ -119,7 +119,7 @@ impl<V> Table<V> {
         self.values[self.slot_of(key)].as_ref()
     }
 
-    /// Adds a value, unless the key has one. Returns whether it was added.
+    /// Inserts a value unless the key is present. Returns whether it was inserted.
     pub fn insert(&mut self, key: Fingerprint, value: V) -> bool {
         if self.len * 2 >= self.keys.len() {
             self.grow();
@@ -160,12 +160,10 @@ impl<V> Table<V> {
     }
 }
 
-// Values that are stored once and identified by a number.
+// An interner: stores each distinct value once and numbers the values in insertion order.
 //
-// A small cluster has millions of states, but they combine only some thousand different nodes,
-// messages and histories. So a state is a few numbers.
-
-/// A list of distinct values, in the order in which they were added.
+// A small cluster has millions of states, but they combine only a few thousand distinct nodes,
+// messages and histories. Interning reduces a state to a few integers.
 #[derive(Debug)]
 pub struct Interned<T> {
     numbers: Table<u32>,
@@ -188,7 +186,7 @@ impl<T> Interned<T> {
         if let Some(number) = self.numbers.get(fingerprint) {
             return *number;
         }
-        let number = u32::try_from(self.values.len()).expect("values are numbered in 32 bits");
+        let number = u32::try_from(self.values.len()).expect("too many interned values");
         self.numbers.insert(fingerprint, number);
         self.values.push(value());
         number

@@ -1,9 +1,10 @@
-//! An exhaustive check of the Raft core, for small clusters.
+//! A bounded model checker for the Raft core.
 //!
-//! The simulator generates one long random history from a seed. This check visits *every* short
-//! history: all orders of messages, writes, applied batches, timeouts and crashes, within bounds.
-//! It runs the real core ([`raft_core::Raft`]). The core is a plain value: the search copies each
-//! state of the cluster, compares it with others, and tries every possible next step.
+//! The simulator generates one long random history per seed. The model checker visits *every* short
+//! history of a small cluster: all interleavings of messages, writes, applied batches, timeouts and
+//! crashes, within bounds. It checks the production core ([`raft_core::Raft`]) rather than a
+//! specification. The core is a plain value, so the search can clone each cluster state,
+//! deduplicate it, and try every enabled step.
 //!
 //! ```text
 //!   start ───▶ ● ─┬─ n1→n2 arrives ─▶ ● ─┬─ …
@@ -12,34 +13,33 @@
 //!                    after each step: do all properties hold?
 //! ```
 //!
-//! The safety of Raft does not depend on time (there are no leader leases), so this check has no
-//! clock. [`raft_core::Raft::normalize`] resets the times in the core after each step, and any
-//! timeout may fire at any time. When a vote request arrives, the receiver has not heard from a
-//! leader for long enough to vote. There are no separate steps for message loss and delay: a
-//! message may stay in flight for ever, or arrive after later ones. Equal messages in flight count
-//! as one.
+//! Raft's safety does not depend on time (there are no leader leases), so the model has no clock.
+//! [`raft_core::Raft::normalize`] resets the core's timers after each step, and any timeout may
+//! fire at any time. When a vote request arrives, the receiver has been without a leader for long
+//! enough to vote. Message loss and delay need no separate steps: a message may stay in flight
+//! forever, or be overtaken by later ones. Identical messages in flight count as one.
 //!
-//! | module | content |
+//! | module | contents |
 //! |---|---|
 //! | [`scenarios`], [`scenario`] | what is explored, and within which bounds |
-//! | [`model`] | states, and the steps between them |
+//! | [`model`] | the state space: states and transitions |
 //! | [`node`] | one node: the core, its disk and their work in progress |
-//! | [`properties`] | what must hold in each state |
-//! | [`search`], [`fingerprint`] | the search that visits each state once |
+//! | [`properties`] | the invariants that must hold in every state |
+//! | [`search`], [`fingerprint`] | breadth-first search, and the set of visited states |
 //! | [`cli`] | the command `sim explore` |
 //!
-//! Limits:
+//! Limitations:
 //!
-//! - Each scenario has few events of each kind, so a failure that needs more is not found.
-//! - In most scenarios, no voter rejects a vote because it has a leader. Such a rejection has the
-//!   same effect as a lost vote request.
-//! - By default, messages of old terms are dropped: a response if the receiver's disk has a later
-//!   term, since the receiver ignores it, and a request if the sender's disk has a later term too.
-//!   Some scenarios keep these messages, to prove that they have no effect.
+//! - Each scenario allows few events of each kind, so a bug that needs more is not found.
+//! - In most scenarios, no voter rejects a vote because it has a leader. Such a rejection is
+//!   equivalent to a lost vote request.
+//! - By default, messages from old terms are dropped: a response if the receiver's disk has a later
+//!   term, since the receiver would ignore it, and a request if the sender's disk has a later term
+//!   too. Some scenarios keep these messages, to prove that they have no effect.
 //!
-//! `sim explore` explores all scenarios completely. Built with `planted-bugs`,
-//! `sim explore --bugs` plants the known bugs of the core one by one, and `--bug NAME` prints the
-//! shortest path to a violation for one of them.
+//! `sim explore` exhausts the state space of every scenario. In a build with `planted-bugs`, `sim
+//! explore --bugs` plants the known bugs of the core one at a time, and `--bug NAME` prints the
+//! shortest counterexample for one of them.
 
 #[cfg(feature = "planted-bugs")]
 pub mod bugs;

@@ -1,4 +1,4 @@
-//! The states of a small cluster in the exhaustive check, and the steps between them.
+//! The model checker's state space: the states of a small cluster, and the transitions.
 
 use std::fmt;
 use std::rc::Rc;
@@ -14,16 +14,15 @@ use super::node::{Node, NodeEvent, NodeSetup, Reaction};
 use super::properties::{History, Nodes, Violation, id_of, position_of};
 use super::scenario::{Budget, MAX_NODES, SILENCE, Scenario};
 
-/// A state of the whole cluster. Nodes, packets and the history are numbers that the model has
-/// given them.
+/// A state of the whole cluster. Nodes, packets and the history are interned by the [`Model`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     /// Node 1, 2, 3 …. Unused positions are 0.
     nodes: [u32; MAX_NODES],
     history: u32,
-    /// How often each event may still happen.
+    /// The remaining event budget.
     pub left: Budget,
-    /// The packets in flight, in ascending order. Equal ones count as one.
+    /// The packets in flight, sorted and deduplicated.
     packets: Vec<u32>,
 }
 
@@ -48,7 +47,7 @@ impl State {
         self.packets.retain(|other| *other != number);
     }
 
-    /// The number of the packet at a position.
+    /// The interned number of the packet at `position`.
     pub fn packet_number(&self, position: usize) -> u32 {
         self.packets[position]
     }
@@ -60,21 +59,21 @@ impl State {
     }
 }
 
-/// The rules of an exploration, and all values that were found.
+/// The transition relation of a scenario, and the values interned so far.
 pub struct Model {
     setups: Vec<NodeSetup>,
     scenario: Scenario,
     nodes: Interned<Rc<Node>>,
     packets: Interned<Packet>,
     histories: Interned<Rc<History>>,
-    /// Whether the scenario's opening, the steps before the exploration, is over.
+    /// Whether the scenario's opening, the scripted steps before the search, is over.
     opening_is_over: bool,
-    /// The results of events at nodes. The same node occurs in many states, so each result is
-    /// computed once.
+    /// Memoizes the result of each event at each node state, since the same node state occurs in
+    /// many cluster states.
     reactions: Interned<Result<Rc<StoredReaction>, Violation>>,
 }
 
-/// A reaction, with numbers for its values.
+/// A reaction, with its values interned.
 struct StoredReaction {
     node: u32,
     packets: Vec<u32>,
@@ -83,7 +82,7 @@ struct StoredReaction {
 }
 
 impl Model {
-    /// The rules of a scenario.
+    /// Creates the model of a scenario.
     pub fn new(scenario: Scenario) -> Model {
         Model {
             setups: scenario.setups(),
@@ -104,12 +103,12 @@ impl Model {
         state.packets.retain(|number| !is_cut(self.packets.get(*number)));
     }
 
-    /// The number of distinct nodes that were found.
+    /// The number of distinct node states found.
     pub fn distinct_nodes(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The first state: new nodes, and all events that the scenario allows.
+    /// The initial state: new nodes, and the scenario's full budget.
     ///
     /// # Errors
     ///
@@ -141,10 +140,10 @@ impl Model {
         state.packets.retain(|number| !is_lost(self.packets.get(*number)));
     }
 
-    /// Drops the old messages from and to a node that have no effect. A message is old if the
-    /// receiver's disk has a later term. The receiver ignores old answers. An old request has no
-    /// effect if the sender's disk has a later term too. Some scenarios keep all messages, to prove
-    /// this rule.
+    /// Drops the stale messages from and to a node that can have no effect. A message is stale if
+    /// the receiver's disk has a later term. The receiver ignores a stale response, and a stale
+    /// request has no effect if the sender's disk has a later term too. Some scenarios keep all
+    /// messages, to prove this reduction sound.
     fn drop_old_packets(&self, state: &mut State, position: usize) {
         if self.scenario.keeps_old_packets {
             return;
@@ -174,7 +173,7 @@ impl Model {
         self.histories.number(fingerprint::of(&history), || Rc::new(history))
     }
 
-    /// All steps that are possible in a state. The order depends on the state alone.
+    /// Lists the steps that are enabled in a state, in an order that depends only on the state.
     pub fn steps(&self, state: &State, steps: &mut Vec<Step>) {
         steps.clear();
         for position in 0..state.packets.len() {
@@ -219,8 +218,8 @@ impl Model {
         }
     }
 
-    /// Adds the steps in which a node gets a report that a peer's process has ended. The report may
-    /// be wrong, or about the process before the peer's last restart.
+    /// Adds the steps that notify a node that a peer's process has exited. The notification may be
+    /// false, or refer to the process before the peer's last restart.
     fn steps_of_reports(&self, state: &State, id: NodeId, steps: &mut Vec<Step>) {
         if state.left.reports.get(id) == 0 {
             return;
@@ -236,8 +235,8 @@ impl Model {
         }
     }
 
-    /// The state after a step. Returns `None` for a message without effect. It may stay in flight
-    /// instead, so nothing is missed.
+    /// The successor state after a step, or `None` for a message that has no effect. Such a message
+    /// could equally stay in flight, so no behavior is missed.
     ///
     /// # Errors
     ///
@@ -270,8 +269,7 @@ impl Model {
             .map_or_else(|violation| vec![violation.to_string()], |reaction| reaction.transcript)
     }
 
-    /// Removes the event of a step from the events that may still happen. Returns the node of the
-    /// step.
+    /// Charges a step to the budget. Returns the node that takes the step.
     fn spend(&mut self, next: &mut State, step: Step) -> NodeId {
         let left = &mut next.left;
         match step {
@@ -312,7 +310,7 @@ impl Model {
         }
     }
 
-    /// The position of the node of a step, and the event at this node.
+    /// The position of the node that takes a step, and the event that it receives.
     fn node_event(&self, state: &State, step: Step) -> (usize, NodeEvent) {
         let left = &state.left;
         let core_event = |id, event| (position_of(id), NodeEvent::CoreEvent(Time(0), event));
@@ -425,7 +423,7 @@ fn ticket_of_read(left: &Budget, id: NodeId) -> Ticket {
     Ticket(id.0 * 1000 + u64::from(left.reads.get(id)))
 }
 
-/// A step from one state to the next.
+/// A transition from one state to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A packet in flight arrives.
@@ -433,9 +431,9 @@ pub enum Step {
         /// The position of the packet.
         position: usize,
     },
-    /// The node's election deadline passes.
+    /// The node's election timeout fires.
     Campaign(NodeId),
-    /// The leader steps down, because it has heard no quorum for too long.
+    /// The leader steps down because it has not heard from a quorum for too long.
     Resign(NodeId),
     /// The leader's heartbeats are due.
     Heartbeat(NodeId),
@@ -452,23 +450,23 @@ pub enum Step {
         /// The peer.
         peer: NodeId,
     },
-    /// A node gets a report, true or false, that a peer's process has ended.
+    /// A node is notified, rightly or wrongly, that a peer's process has exited.
     Gone {
         /// The node.
         at: NodeId,
         /// The peer.
         peer: NodeId,
-        /// The number of that process, which counts the starts of the peer.
+        /// The incarnation of that process, which counts the peer's starts.
         incarnation: Incarnation,
     },
-    /// The leader gets a request to transfer the leadership to a peer.
+    /// The leader is asked to transfer leadership to a peer.
     Transfer {
         /// The leader.
         at: NodeId,
         /// The peer.
         peer: NodeId,
     },
-    /// The node's oldest write is done.
+    /// The node's oldest write completes.
     Write(NodeId),
     /// The node's oldest batch is applied.
     Apply(NodeId),
@@ -478,7 +476,7 @@ pub enum Step {
     ReadDisk(NodeId, usize),
     /// The node's core gets the entries that were read for the fetch at this position.
     DeliverFetched(NodeId, usize),
-    /// The node crashes with this many of its writes done, and restarts.
+    /// The node crashes after this many of its writes have completed, and restarts.
     Crash(NodeId, usize),
 }
 
@@ -514,19 +512,19 @@ impl fmt::Display for Step {
     }
 }
 
-/// Something that is in flight from one node to another.
+/// Anything that can be in flight between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Packet {
-    /// A message of the core.
+    /// A Raft message.
     Message {
-        /// The number of the process that sent it, which counts the starts of the node.
+        /// The sender's incarnation, which counts its starts.
         incarnation: Incarnation,
         /// The message.
         message: Message,
     },
     /// A whole snapshot.
     Snapshot(SentSnapshot),
-    /// The confirmation that a whole snapshot was received.
+    /// The acknowledgement of a whole snapshot.
     SnapshotReceived {
         /// The node that received the snapshot.
         from: NodeId,
@@ -542,7 +540,7 @@ pub enum Packet {
 pub struct SentSnapshot {
     /// The leader that sends it.
     pub from: NodeId,
-    /// The node that is to install it.
+    /// The receiver.
     pub to: NodeId,
     /// The sender's term.
     pub term: Term,
@@ -552,12 +550,12 @@ pub struct SentSnapshot {
     pub snapshot: Snapshot,
 }
 
-/// A snapshot. Instead of a state, it holds the entries that produce the state.
+/// A snapshot, represented by the entries that produce its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Snapshot {
     /// The last entry that it contains, and the membership there.
     pub meta: SnapshotMeta,
-    /// Its entries, from entry 1 on.
+    /// Its entries, starting at index 1.
     pub entries: Vec<Entry>,
 }
 

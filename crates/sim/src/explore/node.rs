@@ -1,4 +1,4 @@
-//! One node in the exhaustive check: the real core, its disk, and the work between the two.
+//! A node in the model checker: the production core, its disk, and the I/O in flight.
 //!
 //! ```text
 //!            writes, oldest first         batches, oldest first
@@ -7,9 +7,9 @@
 //! ```
 //!
 //! On a *slow* disk a write may take any time, and a crash loses any number of the newest writes.
-//! On a fast disk a write is done before anything else happens. The state machine can be slow or
-//! fast in the same way. What it has applied is durable immediately. That is the worst case, since
-//! the log must hold all that was ever applied.
+//! On a fast disk a write completes before anything else happens. The state machine is likewise
+//! slow or fast. Whatever it applies is durable immediately, which is the worst case, because the
+//! log must hold everything that was ever applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -27,12 +27,12 @@ use super::model::{Packet, SentSnapshot, Snapshot};
 use super::properties::{Property, Violation};
 use crate::report::catch_panic;
 
-/// The constant settings of a node.
+/// A node's fixed settings.
 #[derive(Clone, Debug)]
 pub struct NodeSetup {
-    /// The configuration of the core. Its incarnation is the first one.
+    /// The core's configuration, with the initial incarnation.
     pub config: Config,
-    /// The first membership of the cluster.
+    /// The cluster's initial membership.
     pub first_members: Membership,
     /// Whether writes take time.
     pub slow_disk: bool,
@@ -42,16 +42,16 @@ pub struct NodeSetup {
     pub slow_fetch: bool,
 }
 
-/// What can happen to a node.
+/// An event at a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeEvent {
-    /// A packet arrives, after this time in which nothing happened.
+    /// A packet arrives after this much idle time.
     Arrived(Time, Packet),
-    /// The core gets an event, after this time in which nothing happened.
+    /// The core gets an event after this much idle time.
     CoreEvent(Time, Event),
     /// The stream to a peer breaks.
     StreamBroke(NodeId),
-    /// The oldest write is done.
+    /// The oldest write completes.
     Written,
     /// The oldest batch is applied.
     Applied,
@@ -61,7 +61,7 @@ pub enum NodeEvent {
     DiskRead(usize),
     /// The core gets the result of the fetch at this position.
     Fetched(usize),
-    /// The process crashes when this many of its writes are done, and restarts.
+    /// The process crashes after this many of its writes have completed, and restarts.
     Crash(usize),
 }
 
@@ -69,10 +69,10 @@ pub enum NodeEvent {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub(super) raft: Raft,
-    /// How often the process has started. Messages carry this number.
+    /// How many times the process has started. Messages carry this number.
     pub incarnation: Incarnation,
     pub(super) disk: Disk,
-    /// Writes that are not done, oldest first.
+    /// The writes in flight, oldest first.
     pub(super) writes: VecDeque<WriteOp>,
     /// The last index of each batch or snapshot that the state machine has yet to apply, oldest
     /// first.
@@ -80,9 +80,9 @@ pub struct Node {
     pub(super) fetches: Vec<Fetch>,
     /// A snapshot is being taken.
     pub(super) takes_snapshot: bool,
-    /// Received snapshots that are not installed.
+    /// Received snapshots that are not installed yet.
     pub(super) received_snapshots: BTreeMap<(NodeId, TransferId), Snapshot>,
-    /// The snapshots that it sends, with their receivers.
+    /// The snapshots being sent, with their receivers.
     pub(super) outgoing_snapshots: Vec<(NodeId, TransferId)>,
     /// The node was removed and has stopped permanently.
     pub(super) stopped: bool,
@@ -92,9 +92,9 @@ pub struct Node {
     pub term: Term,
     /// The core's commit index.
     pub commit: Index,
-    /// The membership in force.
+    /// The active membership.
     pub membership: Membership,
-    /// The log with all writes, done or not, and with the purged entries.
+    /// The log, including writes in flight and purged entries.
     pub log: Vec<Entry>,
     /// The fingerprint of the node.
     pub fingerprint: Fingerprint,
@@ -104,7 +104,7 @@ pub struct Node {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Fetch {
     pub(super) id: u64,
-    /// The log's epoch at the request. It rises when entries are replaced.
+    /// The log's epoch when the fetch was requested. It increases when entries are overwritten.
     pub(super) epoch: u64,
     pub(super) first: Index,
     pub(super) last: Index,
@@ -115,13 +115,13 @@ pub(super) struct Fetch {
 /// The result of an event at a node.
 #[derive(Clone, Debug)]
 pub struct Reaction {
-    /// The node after it.
+    /// The node's state after the event.
     pub node: Rc<Node>,
     /// The packets that it sent.
     pub packets: Vec<Packet>,
     /// The entries that it applied.
     pub applied: Vec<Entry>,
-    /// Its answers to clients.
+    /// Its responses to clients.
     pub answers: Vec<(Ticket, Reply)>,
     /// All events and effects of the core as text, if they were requested.
     pub transcript: Vec<String>,
@@ -175,7 +175,7 @@ impl Node {
         self.fetches.iter().map(|fetch| fetch.read.is_some())
     }
 
-    /// Whether the node has not stopped permanently.
+    /// Whether the node is still running.
     pub fn is_running(&self) -> bool {
         !self.stopped
     }
@@ -185,11 +185,12 @@ impl Node {
         self.disk.has(position)
     }
 
-    /// Handles an event, and then all work that fast disks and state machines do immediately.
+    /// Handles an event, then completes all work that a fast disk or state machine does
+    /// immediately.
     ///
     /// # Errors
     ///
-    /// If this violates a property of the node alone.
+    /// If a node-local property is violated.
     pub fn react(
         &self,
         setup: &NodeSetup,
@@ -288,7 +289,7 @@ impl EventHandler<'_> {
         }
     }
 
-    /// Gives an event to the core and handles its effects.
+    /// Steps the core with an event and handles the effects.
     fn step(&mut self, now: Time, event: Event) -> Result<(), Violation> {
         if self.node.stopped {
             return Ok(());
@@ -386,7 +387,7 @@ impl EventHandler<'_> {
         self.packets.push(Packet::Snapshot(SentSnapshot { from, to, term, id, snapshot }));
     }
 
-    /// The stream to a peer breaks. Messages on it may still arrive. Snapshots on it are lost.
+    /// Breaks the stream to a peer. Messages on it may still arrive, but snapshots are lost.
     fn break_stream(&mut self, peer: NodeId) -> Result<(), Violation> {
         self.step(Time(0), Event::PeerUnreachable(peer))?;
         let lost = self.node.outgoing_snapshots.extract_if(.., |(to, _)| *to == peer);
@@ -453,10 +454,10 @@ pub struct Disk {
     pub hard_state: HardState,
     /// The snapshot that the log begins after.
     base: SnapshotMeta,
-    /// The log from entry 1 on. The core does not see the purged entries, but the properties need
+    /// The log, starting at index 1. The core does not see purged entries, but the properties need
     /// them.
     pub log: Vec<Entry>,
-    /// The last index that the state has applied.
+    /// The state machine's applied index.
     pub applied: Index,
     /// The newest complete snapshot.
     pub snapshot: Snapshot,
@@ -495,8 +496,8 @@ impl Disk {
         }
     }
 
-    /// Reads the entries from `first` to `last`, as far as there are any. Returns `None` if the
-    /// first one is missing.
+    /// Reads the entries from `first` to `last`, or as many as exist. Returns `None` if the first
+    /// one is missing.
     pub fn read(&self, first: Index, last: Index) -> Option<Vec<Entry>> {
         let indexes = first.0.max(self.base.position.index.0 + 1)..=last.0;
         let entries: Vec<Entry> =
@@ -515,17 +516,17 @@ impl Disk {
         Ok(meta)
     }
 
-    /// Starts a core from the disk.
+    /// Restores a core from the disk.
     ///
     /// # Errors
     ///
-    /// If the core refuses to start.
+    /// If the core rejects the disk's contents.
     pub fn start(
         &mut self,
         setup: &NodeSetup,
         incarnation: Incarnation,
     ) -> Result<Raft, Violation> {
-        // The node crashed before the installed snapshot replaced the state. It is replaced now.
+        // Finish an installation that was interrupted before the snapshot replaced the state.
         if self.applied < self.base.position.index {
             self.applied = self.snapshot.meta.position.index;
         }
@@ -557,7 +558,7 @@ fn rejected(why: &impl fmt::Display) -> Violation {
     Violation::of(Property::StartsAgain, why.to_string())
 }
 
-/// Appends entries. They replace all entries from the first one's index on.
+/// Appends entries, overwriting the log from the first one's index.
 pub fn replace_end(log: &mut Vec<Entry>, entries: &[Entry]) {
     if let Some(first) = entries.first() {
         log.truncate(usize::try_from(first.index.0 - 1).unwrap_or(usize::MAX));

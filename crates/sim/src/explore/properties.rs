@@ -1,5 +1,4 @@
-//! The properties that the exhaustive check compares with each state, and the part of the history
-//! that they need.
+//! The invariants that the model checker verifies in every state, and the history that they need.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,22 +15,22 @@ use super::node::{Node, Reaction, entry_at};
 pub enum Property {
     /// A term has at most one leader (Raft paper, figure 3).
     ElectionSafety,
-    /// A node votes at most once in a term, also after a crash (Raft paper, section 5.2).
+    /// A node votes at most once per term, even across a crash (Raft paper, section 5.2).
     OneVotePerTerm,
-    /// Two logs with the same entry at an index are equal up to it (Raft paper, figure 3).
+    /// Logs that share an entry are identical up to that entry (Raft paper, figure 3).
     LogMatching,
     /// Committed entries are in the logs of all later leaders (Raft paper, figure 3).
     LeaderCompleteness,
     /// No two nodes commit different entries at an index (Raft paper, figure 3).
     StateMachineSafety,
-    /// An entry that a leader has committed is on the disks of a majority of each
-    /// configuration in force (Raft paper, section 5.3).
+    /// An entry that a leader has committed is durable on a quorum of every active configuration
+    /// (Raft paper, section 5.3).
     CommittedIsDurable,
     /// Applied entries are on the node's own disk.
     AppliedIsDurable,
-    /// A linearizable read sees all that was committed when it began (thesis, section 6.4).
+    /// A linearizable read sees everything committed before it began (thesis, section 6.4).
     LinearizableReads,
-    /// A node can start from its own disk.
+    /// A node can restart from its own disk.
     StartsAgain,
     /// No assertion of the core fails.
     NoPanic,
@@ -86,14 +85,14 @@ impl fmt::Display for Violation {
 /// The nodes 1, 2, 3 …
 pub type Nodes = Vec<Rc<Node>>;
 
-/// What the properties need to know of the steps before a state.
+/// History variables: what the properties need to know about the steps that led to a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct History {
     leaders: Leaders,
-    /// The votes in the messages of nodes.
+    /// The votes seen in messages.
     votes: Votes,
     committed: Committed,
-    /// The reads in progress, each with the commit index at its start.
+    /// The reads in flight, each with the commit index at its start.
     reads: BTreeMap<Ticket, Index>,
 }
 
@@ -140,7 +139,7 @@ impl History {
             let reported = self.leaders.report(node.term, id);
             reported.map_err(breaks(Property::ElectionSafety))?;
             for index in (known.0 + 1..=self.committed.last().0).map(Index) {
-                let entry = self.committed.at(index).expect("it is committed");
+                let entry = self.committed.at(index).expect("index is within the committed log");
                 check_on_majority(nodes, node, entry.position())?;
             }
         }
@@ -150,7 +149,7 @@ impl History {
         Ok(())
     }
 
-    /// Checks the properties that depend on the present state.
+    /// Checks the properties that depend only on the current state.
     ///
     /// # Errors
     ///
@@ -203,17 +202,17 @@ fn breaks(property: Property) -> impl Fn(String) -> Violation {
     move |what| Violation::of(property, what)
 }
 
-/// The node at a position of a list.
+/// The id of the node at `position` in [`Nodes`].
 pub fn id_of(position: usize) -> NodeId {
     NodeId(position as u64 + 1)
 }
 
-/// The position of a node in a list.
+/// The position of a node in [`Nodes`].
 pub fn position_of(id: NodeId) -> usize {
     (id.0 as usize).wrapping_sub(1)
 }
 
-/// Checks that an entry that the leader has committed is durable on a majority of the membership in
+/// Checks that an entry that the leader has committed is durable on a quorum of the membership in
 /// the leader's log.
 fn check_on_majority(nodes: &[Rc<Node>], leader: &Node, entry: Position) -> Result<(), Violation> {
     let has = |id: NodeId| nodes.get(position_of(id)).is_some_and(|node| node.has_durable(entry));
@@ -268,8 +267,8 @@ mod tests {
 
     /// A new node, changed by `change`.
     fn node(change: impl Fn(&mut Node)) -> Rc<Node> {
-        let scenario = scenarios::named("replication").expect("it is there");
-        let mut node = Node::new(&scenario.setups()[0]).expect("it starts");
+        let scenario = scenarios::named("replication").expect("scenario exists");
+        let mut node = Node::new(&scenario.setups()[0]).expect("start node");
         change(&mut node);
         Rc::new(node)
     }
@@ -361,7 +360,7 @@ mod tests {
         let nodes = [voter.clone()];
         assert_eq!(history.record(&nodes, 0, &votes(2)), Ok(()));
         assert_eq!(history.record(&nodes, 0, &votes(2)), Ok(()));
-        let found = history.record(&nodes, 0, &votes(3)).expect_err("it is the second vote");
+        let found = history.record(&nodes, 0, &votes(3)).expect_err("second vote in a term");
         assert_eq!(found.property, Property::OneVotePerTerm);
     }
 
@@ -377,7 +376,7 @@ mod tests {
         assert_eq!(history.record(&nodes, 0, &silent(&reader)), Ok(()));
         history.read_begins(Ticket(7));
         assert_eq!(history.clone().record(&nodes, 0, &answer(1)), Ok(()));
-        let found = history.record(&nodes, 0, &answer(0)).expect_err("it is stale");
+        let found = history.record(&nodes, 0, &answer(0)).expect_err("stale read");
         assert_eq!(found.property, Property::LinearizableReads);
     }
 }

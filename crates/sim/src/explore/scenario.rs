@@ -1,5 +1,4 @@
-//! A scenario of the exhaustive check: the nodes, the state in which the exploration begins, and
-//! the events that may follow.
+//! A model-checking scenario: the nodes, the initial state, and the events that may follow.
 
 use std::fmt;
 
@@ -9,38 +8,37 @@ use super::model::{Model, Packet, State, Step};
 use super::node::NodeSetup;
 use super::properties::{Nodes, Violation, id_of, position_of};
 
-/// The time that the core believes to have passed before a message. It is long enough that no
-/// voter rejects a vote because it has heard a leader.
+/// The idle time that the core perceives before each message. It is long enough that no voter
+/// rejects a vote because it has recently heard from a leader.
 pub const SILENCE: Time = Time(1_000_000);
 
-/// What is explored.
+/// Defines a state space to explore.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Scenario {
     /// The name on the command line.
     pub name: &'static str,
-    /// What the scenario is about.
+    /// A one-line description.
     pub about: &'static str,
-    /// The number of nodes. All are voters at first.
+    /// The number of nodes. All start as voters.
     pub nodes: u64,
-    /// Whether candidates ask for pre-votes.
+    /// Whether pre-vote is enabled.
     pub pre_vote: bool,
-    /// The time that the core believes to have passed when a message arrives. It is [`SILENCE`],
-    /// or 0, and then voters refuse to vote against the leader that they know.
+    /// The idle time that the core perceives when a message arrives: [`SILENCE`], or 0 for leader
+    /// stickiness, where voters do not vote against the leader they know.
     pub silence: Time,
-    /// The limits of the nodes.
+    /// The nodes' limits.
     pub limits: Limits,
-    /// Whether a message may arrive any number of times. If not, it arrives at most once.
+    /// Whether messages may be duplicated. If not, each arrives at most once.
     pub repeats: bool,
-    /// Whether messages of old terms stay in flight. If not, an answer is dropped when a later
-    /// term is on the receiver's disk, and a request when a later term is on the sender's disk
-    /// too.
+    /// Whether messages from old terms stay in flight. If not, a response is dropped once the
+    /// receiver's disk has a later term, and a request once the sender's disk has one too.
     pub keeps_old_packets: bool,
     /// Two nodes without a link. All packets between them are lost.
     pub cut: Option<(u64, u64)>,
-    /// The steps to the state in which the exploration begins.
+    /// The scripted steps that lead to the initial state.
     pub opening: Vec<OpeningStep>,
-    /// What may happen then.
+    /// The bounds of the search.
     pub bounds: Bounds,
     /// A planted bug of the core.
     #[cfg(feature = "planted-bugs")]
@@ -52,7 +50,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// A scenario with three voters, without pre-votes, that begins with new nodes.
+    /// A scenario with three new voters and no pre-vote.
     pub fn new(name: &'static str, about: &'static str, bounds: Bounds) -> Scenario {
         Scenario {
             name,
@@ -79,13 +77,13 @@ impl Scenario {
         self
     }
 
-    /// Turns pre-votes on.
+    /// Enables pre-vote.
     pub fn with_pre_vote(mut self) -> Scenario {
         self.pre_vote = true;
         self
     }
 
-    /// Lets messages arrive any number of times.
+    /// Allows duplicate messages.
     pub fn with_repeats(mut self) -> Scenario {
         self.repeats = true;
         self
@@ -97,25 +95,25 @@ impl Scenario {
         self
     }
 
-    /// Keeps messages of old terms in flight.
+    /// Keeps messages from old terms in flight.
     pub fn with_old_packets(mut self) -> Scenario {
         self.keeps_old_packets = true;
         self
     }
 
-    /// Makes voters refuse to vote against the leader that they know.
+    /// Enables leader stickiness: voters do not vote against the leader they know.
     pub fn with_sticky_leader(mut self) -> Scenario {
         self.silence = Time(0);
         self
     }
 
-    /// Sets the number of entries in an append.
+    /// Sets the maximum number of entries per append.
     pub fn with_message_entries(mut self, entries: u64) -> Scenario {
         self.limits.message_entries = entries;
         self
     }
 
-    /// Takes a snapshot of each applied entry immediately, and purges it from the log.
+    /// Snapshots each entry as soon as it is applied, and purges it from the log.
     pub fn with_snapshots(mut self) -> Scenario {
         self.limits.snapshot_entries = 1;
         self.limits.trailing_bytes = 0;
@@ -123,7 +121,7 @@ impl Scenario {
         self
     }
 
-    /// Removes entries from memory as soon as they are applied.
+    /// Evicts entries from the cache as soon as they are applied.
     pub fn with_small_cache(mut self) -> Scenario {
         self.limits.cached_entries = 1;
         self
@@ -134,7 +132,7 @@ impl Scenario {
         self.cut.is_some_and(|(one, other)| [(one, other), (other, one)].contains(&(from.0, to.0)))
     }
 
-    /// Its bounds, in one line.
+    /// Describes the bounds in one line.
     pub fn describe(&self) -> String {
         let mut line = self.bounds.to_string();
         let mut add = |applies: bool, what: &str| {
@@ -156,8 +154,8 @@ impl Scenario {
         line
     }
 
-    /// The membership change of the scenario. It removes all nodes but node 1 in one change, which
-    /// needs a joint phase.
+    /// The scenario's membership change. It removes all nodes except node 1 at once, which requires
+    /// joint consensus.
     pub fn change(&self) -> Change {
         let others = (1..self.nodes).map(|position| id_of(position as usize));
         Change::Steps { steps: others.map(raft_core::Step::Remove).collect(), leave: Leave::Auto }
@@ -190,15 +188,15 @@ impl Scenario {
     }
 }
 
-/// The largest number of nodes.
+/// The maximum number of nodes.
 pub const MAX_NODES: usize = 5;
 
-/// A number for each node.
+/// A count for each node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PerNode([u8; MAX_NODES]);
 
 impl PerNode {
-    /// The numbers of node 1, 2, 3 …
+    /// The counts for nodes 1, 2, 3 …
     pub const fn of<const N: usize>(counts: [u8; N]) -> PerNode {
         let mut all = [0; MAX_NODES];
         let mut at = 0;
@@ -209,37 +207,37 @@ impl PerNode {
         PerNode(all)
     }
 
-    /// The number of a node.
+    /// The count for a node.
     pub fn get(&self, id: NodeId) -> u8 {
         self.0.get(position_of(id)).copied().unwrap_or(0)
     }
 
-    /// Lowers the number of a node by 1. Returns the node.
+    /// Decrements a node's count. Returns the node.
     pub fn spend(&mut self, id: NodeId) -> NodeId {
         self.0[position_of(id)] -= 1;
         id
     }
 }
 
-/// How often each event may still happen.
+/// How many more times each event may happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Budget {
-    /// Election deadlines that pass.
+    /// Election timeouts.
     pub elections: PerNode,
-    /// Leaders that step down because they hear no quorum.
+    /// Leaders stepping down because they have lost their quorum.
     pub resigns: PerNode,
     /// Heartbeats of leaders, except those that confirm reads.
     pub heartbeats: PerNode,
-    /// Crashes, each followed by a restart immediately. The time between does not matter, since
-    /// messages may take any time.
+    /// Crashes, each followed by an immediate restart. The downtime does not matter, since messages
+    /// may take any time.
     pub crashes: PerNode,
     /// Reads at this node.
     pub reads: PerNode,
     /// Broken streams, as the leader sees them.
     pub breaks: PerNode,
-    /// Reports to this node, true or false, that a peer's process has ended.
+    /// Notifications to this node, true or false, that a peer's process has exited.
     pub reports: PerNode,
-    /// Leadership transfers by this leader.
+    /// Leader transfers by this leader.
     pub transfers: PerNode,
     /// Commands, at any leader.
     pub commands: u8,
@@ -252,7 +250,7 @@ pub struct Budget {
 pub struct Bounds {
     /// The last term in which nodes may campaign.
     pub last_term: Term,
-    /// How often each event may happen.
+    /// How many times each event may happen.
     pub budget: Budget,
     /// The nodes whose writes take time.
     pub slow_disks: PerNode,
@@ -316,24 +314,24 @@ impl fmt::Display for Bounds {
     }
 }
 
-/// A step of an opening.
+/// A scripted step of an opening.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpeningStep {
-    /// The node's election deadline passes.
+    /// The node's election timeout fires.
     Campaign(u64),
-    /// The node, which leads, gets a command.
+    /// The node, which must be the leader, gets a command.
     Propose(u64),
     /// The leader's heartbeats are due.
     Heartbeat(u64),
     /// A client sends a linearizable read to the node.
     Read(u64),
-    /// The node's oldest write is done.
+    /// The node's oldest write completes.
     Write(u64),
     /// The stream from the leader to a peer breaks.
     Break(u64, u64),
     /// All packets from the first node to the second arrive.
     Deliver(u64, u64),
-    /// All packets arrive, all slow work is done, and so on until nothing is left.
+    /// Packets are delivered and slow work completes until the cluster is quiescent.
     DeliverAll,
     /// All packets between two nodes are lost.
     Cut(u64, u64),
@@ -341,7 +339,7 @@ pub enum OpeningStep {
     DropAll,
 }
 
-/// Brings a new cluster to the state in which the exploration of a scenario begins.
+/// Plays a scenario's opening on a new cluster, and returns the initial state of the search.
 ///
 /// # Errors
 ///

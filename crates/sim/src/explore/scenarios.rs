@@ -1,8 +1,7 @@
-//! The scenarios of the exhaustive check. Each has small bounds, so that all its states can be
-//! visited.
+//! The model checker's scenarios. Each has bounds small enough to exhaust its state space.
 //!
-//! Most failures need little: two elections, one crash, one slow disk. So each scenario covers
-//! one such combination.
+//! Most bugs need only a few events, such as two elections, one crash and one slow disk, so each
+//! scenario covers one such combination.
 
 use raft_core::Term;
 
@@ -37,7 +36,7 @@ pub fn all() -> Vec<Scenario> {
     ]
 }
 
-/// The scenario with a name.
+/// Looks up a scenario by name.
 pub fn named(name: &str) -> Option<Scenario> {
     all().into_iter().find(|scenario| scenario.name == name)
 }
@@ -122,7 +121,7 @@ fn old_answers() -> Scenario {
         commands: 1,
         ..Budget::default()
     };
-    let about = "a leader loses entries in a crash while answers about them are in flight";
+    let about = "a leader loses entries in a crash while responses about them are in flight";
     let bounds = Bounds { slow_disks: PerNode::of([1]), ..terms_to(2, budget) };
     Scenario::new("old-answers", about, bounds)
         .with_old_packets()
@@ -246,7 +245,7 @@ fn repeated_reads() -> Scenario {
         .with_opening(&READS_OPENING)
 }
 
-/// A follower repeats a read when it has waited for a long time, so time does not pass here.
+/// A follower retries a read after a long wait, so time must not pass in this scenario.
 fn follower_reads() -> Scenario {
     let budget = Budget {
         elections: PerNode::of([0, 1]),

@@ -1,5 +1,5 @@
-//! The search of the exhaustive check: it visits each state of a scenario once. It is breadth
-//! first, so the first violation has the shortest path.
+//! Visits each state of a scenario once. The search is breadth-first, so the first counterexample
+//! is a shortest one.
 
 use std::fmt;
 
@@ -13,11 +13,11 @@ use super::scenario::{Scenario, play_opening};
 pub struct Outcome {
     /// The number of distinct states.
     pub states: u64,
-    /// The number of steps between them.
+    /// The number of transitions.
     pub steps: u64,
-    /// The length of the longest path from the first state.
+    /// The length of the longest path from the initial state.
     pub depth: u32,
-    /// The number of distinct nodes, each with its disk.
+    /// The number of distinct node states, including their disks.
     pub nodes: u64,
     /// Why the exploration ended.
     pub end: End,
@@ -26,9 +26,9 @@ pub struct Outcome {
 /// Why an exploration ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// All states within the bounds were visited, and all properties hold.
+    /// The bounded state space was exhausted, and all properties hold.
     Complete,
-    /// There were more states than allowed.
+    /// The state limit was exceeded.
     TooMany,
     /// A property does not hold.
     Violated(Counterexample),
@@ -43,14 +43,14 @@ pub struct Counterexample {
     pub path: Vec<(Step, Vec<String>)>,
 }
 
-/// How a state was first reached: the number of the state before it, and the position of the step.
+/// How a state was first reached: its predecessor's number, and the index of the step.
 #[derive(Clone, Copy)]
 struct Origin {
     before: u32,
     step: u32,
 }
 
-/// Visits all states of a scenario, up to a number of states.
+/// Visits all states of a scenario, up to `max_states`.
 pub fn explore(scenario: &Scenario, max_states: u64) -> Outcome {
     let mut search = Search {
         model: Model::new(scenario.clone()),
@@ -85,7 +85,7 @@ impl Search {
         };
         self.seen.insert(first.fingerprint(), ());
         self.origins.push(Origin { before: 0, step: 0 });
-        // The states at the current depth, each with its number.
+        // The frontier: the states at the current depth, each with its number.
         let mut level = vec![(0, first.clone())];
         let mut depth = 0;
         let mut steps = Vec::new();
@@ -122,8 +122,8 @@ impl Search {
         }
     }
 
-    /// The steps from the first state, with events and effects. States are not kept, so they are
-    /// computed again.
+    /// The steps from the initial state, with their events and effects. States are not stored, so
+    /// they are recomputed.
     fn path_to(&mut self, first: &State, last: Origin) -> Vec<(Step, Vec<String>)> {
         let mut choices = vec![last.step];
         let mut number = last.before;

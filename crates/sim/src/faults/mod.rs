@@ -1,15 +1,16 @@
-//! Faults: what goes wrong, and when.
+//! Fault injection: what goes wrong, and when.
 //!
 //! ```text
 //!   seed ─▶ Plan: PlannedFault 1, PlannedFault 2, …   drawn before the run
 //!                    │ when it is due
 //!                    ▼
-//!                 Fault, at the nodes that exist by then
+//!                Fault, aimed at the nodes that exist by then
 //! ```
 //!
-//! A plan depends on the seed alone, never on what happens in the run. Each of its faults has a
-//! seed of its own for all further choices. So any fault can be left out without a change to the
-//! others. This is how a failing run is shrunk until it can be read.
+//! A plan depends only on the seed, never on what happens during the run, and each fault has its
+//! own seed for all further choices. Any fault can therefore be dropped without affecting the
+//! others, which is what makes shrinking possible. The nemesis in [`world`](crate::world) executes
+//! the plan.
 
 mod plan;
 
@@ -21,26 +22,25 @@ use crate::rng::Rng;
 
 pub use plan::{FaultKind, FaultRates, Plan, PlannedFault};
 
-/// A fault or an action of an operator, with all its parameters.
+/// A fault or an operator action, with all its parameters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// A process is killed. Its machine stays up, so all that was written is kept.
+    /// A process is killed. Its machine stays up, so unsynced writes survive.
     Kill(NodeId),
     /// All processes are killed at the same time.
     KillAll,
-    /// A machine loses power. What was not synced may be lost or torn.
+    /// A machine loses power. Unsynced writes may be lost or torn.
     PowerLoss(NodeId),
     /// All machines lose power at the same time.
     PowerLossAll,
-    /// A machine loses power in the middle of a worker's run, after this many more operations on
-    /// its disk.
+    /// A machine loses power while a worker is running, after this many more disk operations.
     CrashInRun(NodeId, u64),
-    /// A machine loses power while its log writes the next group.
+    /// A machine loses power during the log's next group commit.
     CrashInGroup(NodeId),
-    /// A disk rejects one operation, after this many others. The process ends, and then the disk
-    /// works again.
+    /// A disk fails one operation, after this many more. The process exits, and then the disk works
+    /// again.
     DiskError(NodeId, u64),
-    /// A disk rejects one read, after this many others, while the process runs or starts.
+    /// A disk fails one read, after this many more, while the process is running or starting.
     ReadError(NodeId, u64),
     /// A process is paused for this many microseconds.
     Pause(NodeId, u64),
@@ -48,11 +48,11 @@ pub enum Fault {
     SlowDisk(NodeId, u64),
     /// Reads from a disk are slow for this many microseconds.
     SlowReads(NodeId, u64),
-    /// A state machine applies nothing for this many microseconds.
+    /// Apply stalls for this many microseconds.
     HangState(NodeId, u64),
     /// A disk has only this many bytes of free space, for this many microseconds.
     FillDisk(NodeId, u64, u64),
-    /// A process is killed, and some durable bytes on its disk are changed.
+    /// A process is killed, and synced data on its disk is corrupted.
     DamageDisk(NodeId),
     /// A machine restarts with an empty disk.
     WipeDisk(NodeId),
@@ -60,29 +60,29 @@ pub enum Fault {
     JumpClock(NodeId, u64),
     /// Frames from the first to the second node are held back for this many microseconds.
     Clog(NodeId, NodeId, u64),
-    /// The link between two nodes is slow. The first number is how long this lasts, the second one
-    /// is the additional delay of each frame, both in microseconds.
+    /// The link between two nodes is slow. The numbers are the fault's duration and the extra
+    /// latency, both in microseconds.
     SlowLink(NodeId, NodeId, u64, u64),
-    /// The first node gets a wrong report that the second's process has ended.
+    /// The first node is falsely notified that the second node's process has exited.
     FalsePeerGone(NodeId, NodeId),
-    /// All nodes but the leader and some others get a wrong report that the leader's process has
-    /// ended. Frames from them to the leader are held back for this many microseconds.
+    /// All nodes except the leader and some of its followers are falsely notified that the leader's
+    /// process has exited. Their frames to the leader are held back for this many microseconds.
     Depose(u64),
-    /// As [`Fault::Depose`], but all frames between the two sides are lost.
+    /// Like [`Fault::Depose`], but the two sides are partitioned.
     DeposeAndCut(u64),
     /// A fault that waits for a node to reach a certain state.
     Triggered(TriggeredFault),
-    /// Frames from the first to the second node are lost.
+    /// An asymmetric partition: frames from the first to the second node are lost.
     CutOneWay(NodeId, NodeId),
-    /// Frames between the two are lost, both ways.
+    /// Frames between the two nodes are lost in both directions.
     CutBothWays(NodeId, NodeId),
-    /// A node can reach no other.
+    /// A node is partitioned from all others.
     Isolate(NodeId),
     /// Nodes can reach only those in their own group.
     Partition(Vec<Vec<NodeId>>),
     /// All links work again.
     Heal,
-    /// An operator transfers the leadership, to a given node or to one that the leader chooses.
+    /// An operator transfers leadership to the given node, or to one that the leader picks.
     Transfer(Option<NodeId>),
     /// An operator adds a learner.
     AddLearner,
@@ -92,7 +92,7 @@ pub enum Fault {
     Remove,
     /// An operator removes the leader.
     RemoveLeader,
-    /// An operator replaces a member by a new node, in one change.
+    /// An operator replaces a member with a new node, in one change.
     Replace,
     /// An operator replaces several members at the same time.
     ReplaceSeveral,
@@ -164,27 +164,20 @@ impl fmt::Display for Fault {
     }
 }
 
-// Triggered faults: they wait until some node reaches a certain state.
-//
-// The worst moments for a fault are rare: the few milliseconds between two steps of an
-// installation, or the time in which only the leader has a new membership. A triggered fault
-// happens to the next node in such a state. Trigger and effect are drawn independently, so all
-// combinations are tested.
-
-/// The state of a node that a fault waits for.
+// The node state that a [`TriggeredFault`] waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Trigger {
-    /// The node has a joint membership.
+    /// The node is in joint consensus.
     Joint,
-    /// The node has installed a snapshot in its log and has yet to replace its state.
+    /// The node has installed a snapshot in its log, but not yet in its state machine.
     Installing,
-    /// A write waits that replaces entries on the node's disk.
+    /// A write that overwrites entries on the node's disk is queued.
     Replacing,
     /// The node was elected.
     Elected,
-    /// The node leads and has appended another membership.
+    /// The node is the leader and has appended a membership change.
     Changing,
-    /// The node has sent or received a `TimeoutNow` message, in a transfer of the leadership.
+    /// The node has sent or received `TimeoutNow` during a leader transfer.
     Transferring,
     /// The node begins to send a snapshot.
     SendingSnapshot,
@@ -213,22 +206,22 @@ pub enum FaultEffect {
     Pause,
     /// Its disk is slow for a while.
     SlowDisk,
-    /// It can reach no other node for a while.
+    /// It is partitioned from all other nodes for a while.
     CutOff,
     /// Frames to it are held back for a while.
     ClogTo,
     /// Frames from it are held back for a while.
     ClogFrom,
-    /// An operator asks the leader for a change of the membership.
+    /// An operator requests a membership change.
     Change,
-    /// An operator asks the leader to transfer the leadership.
+    /// An operator requests a leader transfer.
     Transfer,
-    /// Some bytes of its newest snapshot are changed.
+    /// Its newest snapshot is corrupted.
     DamageSnapshot,
 }
 
 impl FaultEffect {
-    /// The effects that are combined with any trigger.
+    /// The effects that can be combined with any trigger.
     const ALL: [FaultEffect; 9] = [
         FaultEffect::Kill,
         FaultEffect::PowerLoss,
@@ -242,14 +235,19 @@ impl FaultEffect {
     ];
 }
 
-/// A fault that waits for a trigger.
+/// A fault that waits until some node reaches a given state.
+///
+/// The worst moments for a fault are rare: the milliseconds between two steps of a snapshot
+/// installation, or the window in which only the leader has a new membership. A triggered fault
+/// hits the next node in such a state. Trigger and effect are drawn independently, so all
+/// combinations are tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TriggeredFault {
-    /// What it waits for.
+    /// The state to wait for.
     pub trigger: Trigger,
-    /// What it does, once.
+    /// The effect, applied once.
     pub effect: FaultEffect,
-    /// It expires after this many microseconds.
+    /// The fault is disarmed after this many microseconds.
     pub expires_us: u64,
     /// The delay after the trigger, in microseconds.
     pub delay_us: u64,
@@ -271,8 +269,8 @@ impl TriggeredFault {
         }
     }
 
-    /// Draws a fault that damages a snapshot just before it is sent. Otherwise the damage is rarely
-    /// read.
+    /// Draws a fault that corrupts a snapshot just before it is sent. At other times the corrupt
+    /// data is rarely read.
     pub(super) fn on_snapshot(rng: &mut Rng) -> TriggeredFault {
         let (trigger, effect) = (Trigger::SendingSnapshot, FaultEffect::DamageSnapshot);
         TriggeredFault { trigger, effect, delay_us: rng.below(300), ..TriggeredFault::draw(rng) }

@@ -1,4 +1,4 @@
-//! The plan: all faults of a run, drawn before it starts.
+//! The fault plan, which is generated before a run starts.
 
 use std::time::Duration;
 
@@ -7,33 +7,33 @@ use raft_core::{NodeId, Time};
 use super::{Fault, TriggeredFault};
 use crate::rng::Rng;
 
-/// The shortest and the longest duration of a period in microseconds. A period is a storm (many
+/// The minimum and maximum length of a period, in microseconds. A period is either a storm (many
 /// faults) or a lull (few faults).
 const PERIOD_US: (u64, u64) = (6_000_000, 40_000_000);
-/// The shortest and the longest time until a cut link is healed in a lull, in microseconds.
+/// The minimum and maximum time until a cut link heals during a lull, in microseconds.
 const HEAL_US: (u64, u64) = (100_000, 4_000_000);
 
-/// The faults of a run, in the order of their times.
+/// The faults of a run, in time order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     faults: Vec<PlannedFault>,
 }
 
-/// A fault of the plan.
+/// One fault in a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PlannedFault {
-    /// When it happens.
+    /// When the fault is injected.
     pub at: Time,
-    /// Its number in the plan, from 1.
+    /// The fault's number in the plan, starting at 1.
     pub number: u32,
     /// The kind of fault.
     pub kind: FaultKind,
-    /// The seed of all further choices.
+    /// The seed for all further choices.
     pub seed: u64,
 }
 
 impl Plan {
-    /// Draws the faults of this many microseconds. A longer plan begins with the same faults.
+    /// Generates a plan of `length_us` microseconds. It is a prefix of any longer plan.
     pub fn draw(mut rng: Rng, length_us: u64) -> Plan {
         let rng = &mut rng;
         let mut faults = Vec::new();
@@ -64,14 +64,14 @@ impl Plan {
         Plan { faults }
     }
 
-    /// Leaves out all faults but these.
+    /// Keeps only the faults with these numbers.
     #[must_use]
     pub fn only(mut self, numbers: &[u32]) -> Plan {
         self.faults.retain(|planned| numbers.contains(&planned.number));
         self
     }
 
-    /// Shortens the gaps before and between faults to `gap` at most.
+    /// Caps the time before the first fault, and between faults, at `gap`.
     #[must_use]
     pub fn with_max_gap(mut self, gap: Duration) -> Plan {
         let max_gap = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
@@ -86,7 +86,7 @@ impl Plan {
         self
     }
 
-    /// The fault at a position of the list.
+    /// The fault at `position`.
     pub fn get(&self, position: usize) -> Option<&PlannedFault> {
         self.faults.get(position)
     }
@@ -98,8 +98,7 @@ impl Plan {
 }
 
 impl PlannedFault {
-    /// The fault with all its parameters, for a cluster of these nodes. `None` if there are no
-    /// nodes.
+    /// Resolves the fault's targets and parameters for `nodes`. Returns `None` if there are none.
     pub fn fault(&self, nodes: &[NodeId]) -> Option<Fault> {
         let node = self.choose(nodes, 1)?;
         let other = self.choose(nodes, 2)?;
@@ -175,8 +174,8 @@ impl PlannedFault {
         Rng::new(self.seed).fork("further")
     }
 
-    /// Chooses a node, independently for each number `draw`. The choice changes only if the chosen
-    /// node no longer exists, or if a new one is chosen instead (rendezvous hashing: Thaler and
+    /// Chooses a node, independently for each value of `draw`. The choice changes only if the
+    /// chosen node is removed or a new node outranks it (rendezvous hashing: Thaler and
     /// Ravishankar, 1998).
     fn choose(&self, nodes: &[NodeId], draw: u64) -> Option<NodeId> {
         let rng = Rng::new(self.seed).fork_number(draw << 32);
@@ -184,7 +183,7 @@ impl PlannedFault {
     }
 }
 
-/// Two groups, or sometimes three. None is empty.
+/// Splits the nodes into two, or sometimes three, non-empty groups.
 fn groups(nodes: &[NodeId], rng: &mut Rng) -> Vec<Vec<NodeId>> {
     let mut nodes = nodes.to_vec();
     rng.shuffle(&mut nodes);
@@ -248,7 +247,7 @@ fault_kinds! {
 }
 
 impl FaultKind {
-    /// Whether it cuts links that stay down until the network is healed.
+    /// Whether the fault cuts links until the network is healed.
     fn cuts(self) -> bool {
         matches!(
             self,
@@ -260,22 +259,22 @@ impl FaultKind {
     }
 }
 
-/// How often faults happen in a period of a run, and of which kinds. Some failures appear only in
-/// periods with few kinds (swarm testing: Groce and others, 2012).
+/// The rate and the kinds of faults in one period. Some bugs show up only when few kinds are
+/// enabled (swarm testing: Groce et al., 2012).
 #[derive(Clone, Debug)]
 pub struct FaultRates {
-    /// The average time between two faults, in microseconds.
+    /// The mean time between faults, in microseconds.
     pub interval_us: u64,
-    /// Whether faults are rare and cut links are healed soon. Then the cluster makes progress
-    /// between the faults.
+    /// Whether faults are rare and cut links heal soon, so that the cluster makes progress between
+    /// faults.
     pub is_lull: bool,
     weights: Vec<(FaultKind, u64)>,
     total: u64,
 }
 
 impl FaultRates {
-    /// Draws the rates of a storm, a period of many faults. About two thirds of all kinds can
-    /// happen. Healing the network is always one of them.
+    /// Draws the rates of a storm, a period of many faults. About two thirds of the kinds are
+    /// enabled, always including [`FaultKind::Heal`].
     pub fn storm(rng: &mut Rng) -> FaultRates {
         let interval_us = rng.between(40_000, 600_000);
         FaultRates::of(interval_us, false, rng)
@@ -337,7 +336,7 @@ mod tests {
     #[test]
     fn a_single_node_has_faults_too() {
         for planned in Plan::draw(Rng::new(3), 5 * MINUTE_US).faults() {
-            let fault = planned.fault(&nodes(1)).expect("there is a node");
+            let fault = planned.fault(&nodes(1)).expect("cluster has a node");
             assert!(!matches!(fault, Fault::Partition(_) | Fault::CutOneWay(..)), "{fault}");
             assert_eq!(planned.fault(&[]), None);
         }
@@ -357,7 +356,7 @@ mod tests {
         let plan = Plan::draw(Rng::new(5), MINUTE_US);
         let mut chosen = [0; 5];
         for planned in plan.faults() {
-            let node = planned.choose(&nodes(5), 1).expect("there are nodes");
+            let node = planned.choose(&nodes(5), 1).expect("cluster has nodes");
             chosen[node.0 as usize - 1] += 1;
             let others: Vec<NodeId> = nodes(5).into_iter().filter(|other| *other != node).collect();
             let removed = others[0];

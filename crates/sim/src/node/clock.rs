@@ -1,41 +1,41 @@
-//! The clock of a machine.
+//! A machine's local clock.
 
 use raft_core::Time;
 
 /// Parts per million.
 const MILLION: u64 = 1_000_000;
 
-/// A clock that never goes back, but runs fast or slow, and may jump ahead.
+/// A monotonic clock that drifts and may jump forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clock {
-    /// The microseconds that it shows per true second.
+    /// Local microseconds per true second.
     rate: u64,
-    /// The true time of the last change of the clock.
+    /// The true time of the last adjustment.
     since: Time,
-    /// What the clock showed at that time.
+    /// The local time at the last adjustment.
     shown: Time,
 }
 
 impl Clock {
-    /// A clock that shows `shown` at `now`, and gains `drift_ppm` microseconds per second. With a
-    /// negative drift it loses time.
+    /// A clock that reads `local` at `now` and gains `drift_ppm` microseconds per second. A
+    /// negative drift makes it run slow.
     pub fn new(now: Time, shown: Time, drift_ppm: i64) -> Clock {
         Clock { rate: MILLION.saturating_add_signed(drift_ppm).max(1), since: now, shown }
     }
 
-    /// What it shows at a true time.
+    /// Converts true time to local time.
     pub fn shows(&self, now: Time) -> Time {
         Time(self.shown.0 + now.0.saturating_sub(self.since.0) * self.rate / MILLION)
     }
 
-    /// The first true time at which it shows `shown`, or [`Time::NEVER`] if that is about half a
-    /// million years away.
+    /// The earliest true time at which the clock reads `local`, or [`Time::NEVER`] if that is about
+    /// half a million years away.
     pub fn when(&self, shown: Time) -> Time {
         let wanted = shown.0.saturating_sub(self.shown.0).checked_mul(MILLION);
         wanted.map_or(Time::NEVER, |wanted| Time(self.since.0 + wanted.div_ceil(self.rate)))
     }
 
-    /// Makes it jump ahead.
+    /// Jumps the clock forward.
     pub fn jump(&mut self, now: Time, by_us: u64) {
         (self.shown, self.since) = (Time(self.shows(now).0 + by_us), now);
     }
@@ -50,7 +50,7 @@ mod tests {
         let clock = Clock::new(Time(100), Time(7_000), 0);
         assert_eq!(clock.shows(Time(150)), Time(7_050));
         assert_eq!(clock.when(Time(7_050)), Time(150));
-        assert_eq!(clock.when(Time(3)), Time(100), "what is past is due immediately");
+        assert_eq!(clock.when(Time(3)), Time(100), "a past deadline is due immediately");
         assert_eq!(clock.when(Time::NEVER), Time::NEVER);
     }
 

@@ -1,4 +1,4 @@
-//! A node's disks. They outlive its process.
+//! A node's disks, which outlive its process.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -14,49 +14,48 @@ use raft_storage::testing::{Failure, Outage, SimFiles};
 
 use crate::rng::Rng;
 
-/// The length of the log's segments in bytes. It is small, so that a run fills many.
+/// The log's segment size in bytes. It is small, so that a run fills many segments.
 const SEGMENT_BYTES: u64 = 8 * 1024;
-/// The directory of the snapshots.
+/// The snapshot directory.
 const SNAPSHOT_DIR: &str = "snapshots/";
 /// The id of the cluster that all nodes of a run belong to.
 pub const CLUSTER: u64 = 1;
 
-/// A node's disks: one with the files of the log and the snapshots, and one with the store of the
-/// state machine.
+/// A node's disks: one for the log and snapshot files, and one for the state machine's store.
 pub struct Disks {
     node: NodeId,
     rng: Rng,
     files: SimFiles,
     state: MemoryDisk,
-    /// The number of the operation that is planned to fail.
+    /// The number of the operation that is armed to fail.
     planned: Option<u64>,
-    /// The number of the read that is planned to fail.
+    /// The number of the read that is armed to fail.
     planned_read: Option<u64>,
-    /// The size of the disk with the files in bytes, while its space is limited.
+    /// The capacity of the file disk in bytes, while its space is limited.
     space: Option<u64>,
-    /// The file in which durable bytes were changed.
+    /// The file whose synced data was corrupted.
     damaged: Option<String>,
-    /// The last damaged file that was deleted, or whose damage did not matter.
+    /// The last corrupt file that was deleted, or whose corruption turned out to be harmless.
     past_damage: Option<String>,
 }
 
-/// A planned failure of a disk.
+/// An injected disk failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFailure {
     /// The machine loses power at that moment.
     PowerLoss,
-    /// The disk refuses to write or to sync.
+    /// A write or an fsync fails.
     DiskError,
-    /// The disk refuses to read.
+    /// A read fails.
     ReadError,
 }
 
-/// How a file is damaged.
+/// How a file is corrupted.
 #[derive(Clone, Copy, Debug)]
 enum Damage {
     /// One bit flips in each of up to this many consecutive bytes.
     Bits(u64),
-    /// A whole block of this many bytes becomes zeros.
+    /// A whole block of this size is zeroed.
     Block(u64),
 }
 
@@ -114,12 +113,12 @@ impl Disks {
         self.files.directory(name).map_err(|error| StorageError::io("open", name, error))
     }
 
-    /// The process ends. All that it wrote to files is kept, synced or not.
+    /// Simulates a process crash. Everything written to files survives, synced or not.
     pub fn kill(&mut self) {
         self.restart(Outage::Kill);
     }
 
-    /// The machine loses power. What was not synced may be lost or torn.
+    /// Simulates a power loss. Unsynced writes may be lost or torn.
     pub fn lose_power(&mut self) {
         self.restart(Outage::PowerLoss);
     }
@@ -130,7 +129,7 @@ impl Disks {
         self.state.restart();
     }
 
-    /// Plans a failure after some more operations on the files, or after some more reads of them.
+    /// Arms a failure that happens after `operations` more file operations, or reads.
     pub fn fail_after(&mut self, disk_failure: DiskFailure, operations: u64) {
         let counters = self.files.counters();
         let (at, read) = (counters.operations + operations, counters.reads + operations);
@@ -146,30 +145,30 @@ impl Disks {
         self.planned = Some(at);
     }
 
-    /// Whether the planned failure has happened.
+    /// Whether the armed failure has happened.
     pub fn has_failed(&self) -> bool {
         let counters = self.files.counters();
         self.planned.is_some_and(|at| counters.operations >= at)
             || self.planned_read.is_some_and(|at| counters.reads >= at)
     }
 
-    /// Forgets a planned failure that has happened and that the process survived.
+    /// Clears an armed failure that has happened and that the process survived.
     pub fn forget_failure(&mut self) {
         (self.planned, self.planned_read) = (None, None);
     }
 
-    /// Whether an error of this disk is expected, because of a fault.
+    /// Whether an injected fault would explain an error from this disk.
     pub fn may_fail(&self) -> bool {
         self.has_failed() || self.has_space_limit() || self.is_damaged()
     }
 
-    /// Limits the free space of the disk with the files.
+    /// Limits the file disk's free space to `bytes`.
     pub fn fill(&mut self, bytes: u64) {
         self.space = Some(self.files.used_bytes() + bytes);
         self.files.limit_space(self.space);
     }
 
-    /// Ends the limit on the free space.
+    /// Lifts the limit on free space.
     pub fn end_space_limit(&mut self) {
         self.space = None;
         self.files.limit_space(None);
@@ -180,29 +179,29 @@ impl Disks {
         self.space.is_some()
     }
 
-    /// The free space of the disk with the files, in bytes.
+    /// The file disk's free space, in bytes.
     pub fn free_bytes(&self) -> u64 {
         self.space.map_or(u64::MAX, |space| space.saturating_sub(self.files.used_bytes()))
     }
 
-    /// Whether the space is limited and this error says that there is no space.
+    /// Whether space is limited and `error` is an out-of-space error.
     pub fn is_space_error(&self, error: &str) -> bool {
         self.has_space_limit() && error.contains(&ErrorKind::StorageFull.to_string())
     }
 
-    /// Whether a file is damaged.
+    /// Whether a file is corrupt.
     pub fn is_damaged(&self) -> bool {
         self.damaged.is_some()
     }
 
-    /// Whether this error is about the directory of the damaged file.
+    /// Whether `error` refers to the corrupt file's directory.
     pub fn is_damage_error(&self, error: &str) -> bool {
         let directory = self.damaged.as_ref().and_then(|path| path.split('/').next());
         directory.is_some_and(|directory| error.contains(&format!("sim:{directory}/")))
     }
 
-    /// Forgets damage that can do no harm any more: to the log, since the node has started with it,
-    /// and to a snapshot that was deleted. Returns whether no damage is left. Call this after a
+    /// Forgets corruption that has become harmless: in the log, because the node started with it,
+    /// or in a snapshot that was deleted. Returns whether no corruption remains. Call this after a
     /// start that read the whole log, or after a new snapshot.
     pub fn forget_harmless_damage(&mut self) -> bool {
         let is_harmless = |path: &mut String| {
@@ -214,13 +213,13 @@ impl Disks {
         self.damaged.is_none()
     }
 
-    /// Whether this error is about a damaged file that was deleted. A process that had it open can
-    /// still read the damage.
+    /// Whether `error` refers to a corrupt file that was deleted. A process that had the file open
+    /// can still read it.
     pub fn is_past_damage_error(&self, error: &str) -> bool {
         self.past_damage.as_ref().is_some_and(|path| error.contains(path.as_str()))
     }
 
-    /// Changes some bytes in a file of the log. Returns `false` if there is none.
+    /// Corrupts a log file. Returns `false` if there is none.
     pub fn damage(&mut self, rng: &mut Rng) -> bool {
         let damage = match rng.below(4) {
             0 => Damage::Bits(1),
@@ -231,7 +230,7 @@ impl Disks {
         self.damage_in("log", rng, damage)
     }
 
-    /// Changes some bytes of the newest snapshot. Returns `false` if there is none.
+    /// Corrupts the newest snapshot. Returns `false` if there is none.
     pub fn damage_snapshot(&mut self, rng: &mut Rng) -> bool {
         let directories = self.files.list("snapshots").unwrap_or_default();
         let newest = directories.iter().filter(|name| name.starts_with("own-")).max();
@@ -239,7 +238,7 @@ impl Disks {
         newest.is_some_and(|newest| self.damage_in(&format!("{SNAPSHOT_DIR}{newest}"), rng, damage))
     }
 
-    /// Damages a random file of a directory.
+    /// Corrupts a random file in `directory`.
     fn damage_in(&mut self, directory: &str, rng: &mut Rng, damage: Damage) -> bool {
         let names = self.files.list(directory).unwrap_or_default();
         let path = |name: &String| format!("{directory}/{name}");
@@ -248,7 +247,7 @@ impl Disks {
         let filled: Vec<&String> = names.iter().filter(filled).collect();
         let Some(name) = rng.pick(&filled).map(|name| path(name)) else { return false };
         let Ok(bytes) = self.files.contents(&name) else { return false };
-        // The written part of a file is at its start, and zeros follow.
+        // A file's written data comes first, followed by zeros.
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
         let at = rng.below(used as u64);
         let clamp = |end: u64| bytes.len().min(end as usize);
@@ -267,8 +266,8 @@ impl Disks {
         is_done
     }
 
-    /// How many files lost all of their unsynced writes in power losses so far, and how many lost
-    /// parts of them.
+    /// The number of files that lost all of their unsynced writes in power losses so far, and the
+    /// number that were torn.
     pub fn losses(&self) -> (u64, u64) {
         let counters = self.files.counters();
         (counters.lost, counters.torn)

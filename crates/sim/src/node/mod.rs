@@ -1,9 +1,9 @@
-//! One node: its disks, which outlive its processes, and a process whose workers the simulator
-//! runs.
+//! A simulated node: disks, which survive crashes, and a process whose workers the simulator
+//! schedules.
 //!
 //! ```text
 //!            ┌─ Process ──────────────────────────────────┐
-//!   frames ─▶│ the driver, on an ObservedLog and          │─▶ frames, answers
+//!  frames ─▶│ the driver, on an ObservedLog and          │─▶ frames, responses
 //!   requests │ an ObservedMachine ── Observations ────────┼─▶ checks
 //!            └──────┬─────────────────────────────────────┘
 //!                   ▼
@@ -44,8 +44,8 @@ pub use observed::{Observation, Observations};
 pub use raft_driver::Worker;
 pub use watches::{WatchThread, Woken};
 
-/// A node raises its space alarm if less than this is free on its disk, in bytes. A fault that
-/// fills a disk leaves less than this.
+/// A node raises its space alarm when fewer bytes than this are free. The disk-full fault always
+/// leaves less.
 const RESERVE_BYTES: u64 = 64 << 10;
 
 /// The settings of a process.
@@ -55,13 +55,13 @@ pub struct ProcessConfig {
     pub driver: DriverConfig,
     /// The snapshot that a new node starts from.
     pub bootstrap: SnapshotMeta,
-    /// The caller of all writes that name none.
+    /// The caller of writes that do not specify one.
     pub caller: Caller,
-    /// How the time of leases is measured.
+    /// The lease timing.
     pub lease_timing: LeaseTiming,
-    /// The limits of watches. `None`: the default.
+    /// The watch limits, or `None` for the defaults.
     pub watch_limits: Option<WatchConfig>,
-    /// The history to keep while the node leads. `None` means that only clients compact.
+    /// The retention of auto-compaction on the leader. With `None`, only clients compact.
     pub auto_compaction: Option<AutoCompaction>,
     /// The bug that is planted in this process, if any.
     #[cfg(feature = "planted-bugs")]
@@ -70,19 +70,19 @@ pub struct ProcessConfig {
 
 /// The result of starting a process.
 pub struct Booted {
-    /// The content of the log, if it could be opened.
+    /// The recovered log, if it could be opened.
     pub recovered_log: Option<RecoveredLog>,
-    /// The observations at the disks during the start.
+    /// The observations made during startup.
     pub observations: Vec<Observation>,
-    /// The process, or why there is none.
+    /// The process, or the error that kept it from starting.
     pub process: Result<Process, OpenError>,
 }
 
-/// A running process: the real driver on the node's disks.
+/// A running process: the production driver on the node's simulated disks.
 pub struct Process {
     /// The workers.
     pub(crate) driver: Driver<ObservedMachine>,
-    /// The thread that gives changes to watches.
+    /// The watch hub thread.
     pub(crate) watches: WatchThread,
     reader: KvReader,
     caller: Caller,
@@ -90,24 +90,23 @@ pub struct Process {
     storage_id: u64,
     calls: BTreeMap<CallId, Call>,
     next_call: u64,
-    /// The results of requests that did not pass the driver: local reads, and requests that it
-    /// rejected.
+    /// The outcomes of requests that the driver did not run: local reads and rejected requests.
     immediate_outcomes: Vec<(OpId, Outcome)>,
     compactor: Option<Compactor>,
     leases: LeaseKeeper,
     space_alarm: SpaceAlarm,
-    /// The time limit for the command that renews a lease with a long TTL.
+    /// The timeout of the command that renews a lease with a long TTL.
     lease_timeout: Duration,
     /// Whether a leader has offered a snapshot since the background jobs last ran.
     is_offered_snapshot: bool,
 }
 
-/// A request in progress.
+/// A request in flight.
 #[derive(Debug)]
 enum Call {
     Write(OpId),
     Read(OpId, RangeRequest),
-    /// The read that confirms the renewal of a lease.
+    /// The ReadIndex that confirms a lease renewal.
     Renew(OpId, i64, LeaseCall),
     /// The command that renews a lease with a long TTL. Other leases are renewed without the log.
     RenewByLog(OpId, Lease, LeaseCall),
@@ -122,15 +121,15 @@ enum Call {
 pub struct Output {
     /// Frames to send, with their receivers.
     pub frames: Vec<(NodeId, Frame)>,
-    /// Peers for which the transport must check whether their processes still run.
+    /// The peers whose processes the transport must probe.
     pub probes: Vec<NodeId>,
-    /// Answers to clients.
+    /// Responses to clients.
     pub outcomes: Vec<(OpId, Outcome)>,
-    /// Answers to operators.
+    /// Responses to operators.
     pub admin: Vec<AdminAnswer>,
-    /// Errors of disk operations that can be retried.
+    /// Retryable disk errors.
     pub failures: Vec<String>,
-    /// The number of fetches whose entries were read too late, and ignored by the core.
+    /// The number of fetches that completed too late and were ignored by the core.
     pub stale_fetches: u64,
     /// Why the node must stop permanently, if it must.
     pub stop: Option<StopReason>,
@@ -150,7 +149,7 @@ impl Process {
         self.storage_id
     }
 
-    /// Submits the request of a client. The answer comes by the deadline.
+    /// Submits a client request. The response arrives by `deadline`.
     pub fn submit(&mut self, op: OpId, request: &Request, now: Time, deadline: Time) {
         let (call, body, rejected) = match request {
             Request::Write(operation) => {
@@ -159,7 +158,7 @@ impl Process {
                 (Call::Write(op), body, Outcome::NotWritten)
             }
             Request::WriteAs(caller, operation) => {
-                // As on a real node, only a write that is permitted now is proposed.
+                // As on a real node, a write is proposed only if it is authorized now.
                 if let rejected @ Outcome::Checked(_, Err(_)) =
                     self.check(caller, &needs(operation))
                 {
@@ -202,7 +201,7 @@ impl Process {
         }
     }
 
-    /// Submits the request of an operator. Returns `false` if it is rejected.
+    /// Submits an operator request. Returns `false` if it is rejected.
     pub fn submit_admin(&mut self, request: AdminRequest, deadline: Time) -> bool {
         let body = match request.clone() {
             AdminRequest::Change(change) => RequestBody::ChangeMembership(change),
@@ -222,13 +221,13 @@ impl Process {
         is_accepted
     }
 
-    /// The term in which the node leads, if it does.
+    /// The current term, if this node is the leader.
     fn leading_term(&self) -> Option<Term> {
         let status = self.status();
         (status.role == RoleName::Leader).then_some(status.hard_state.term)
     }
 
-    /// Renews a lease after the read that confirms it. Returns `None` if a command has to do it.
+    /// Renews a lease after its ReadIndex. Returns `None` if the renewal must go through the log.
     fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
         let (view, term) = (self.view(), self.leading_term());
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {
@@ -263,7 +262,7 @@ impl Process {
         let is_offered = std::mem::take(&mut self.is_offered_snapshot);
         let alarm = self.space_alarm.run(view.alarms(), &space, is_offered, status.last);
         let compaction = compaction.map(Operation::Compact);
-        // After an error of the disk, the next run tries again.
+        // After a disk error, the next run retries.
         let leases = self.leases.run(now, &view, self.leading_term()).unwrap_or_default();
         compaction.into_iter().chain(alarm.map(Operation::Alarm)).chain(leases).collect()
     }
@@ -272,12 +271,12 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// If a write failed. The process has to end then.
+    /// If a write failed, in which case the process must exit.
     pub fn run(&mut self, worker: Worker, now: Time) -> Result<(), String> {
         self.driver.run(worker, now).map_err(|fatal| fatal.to_string())
     }
 
-    /// Starts a run of a worker that takes simulated time. The other workers get its results at
+    /// Starts a worker run that takes simulated time. The other workers see its results after
     /// [`Driver::end`].
     ///
     /// # Errors
@@ -293,8 +292,8 @@ impl Process {
         applied < base.index
     }
 
-    /// Lets the log store and the state machine do their idle work. To be called when there is
-    /// nothing else to do.
+    /// Lets the log store and the state machine do their idle work. Call this when there is nothing
+    /// else to do.
     ///
     /// # Errors
     ///
@@ -303,12 +302,12 @@ impl Process {
         self.driver.idle().map_err(|fatal| fatal.to_string())
     }
 
-    /// Whether there is output.
+    /// Whether any output is pending.
     pub fn has_output(&self) -> bool {
         self.driver.has_outgoing() || !self.immediate_outcomes.is_empty()
     }
 
-    /// Takes the output.
+    /// Takes the pending output.
     pub fn take_output(&mut self, now: Time) -> Output {
         let outgoing = self.driver.take_outgoing();
         let mut output = Output {
@@ -351,7 +350,7 @@ impl Process {
             match notice {
                 Notice::SnapshotOffered { .. } => self.is_offered_snapshot = true,
                 Notice::Failed { what, error } => output.failures.push(format!("{what}: {error}")),
-                // A stale notice without a sender is about fetched entries.
+                // A stale notice without a sender refers to fetched entries.
                 Notice::Ignored { from: None, reason: Ignored::Stale } => output.stale_fetches += 1,
                 _ => {}
             }
@@ -378,7 +377,7 @@ impl Process {
         }
     }
 
-    /// Takes what was observed since the last call.
+    /// Takes the observations made since the last call.
     pub fn take_observations(&self) -> Vec<Observation> {
         self.observations.take()
     }

@@ -1,4 +1,4 @@
-//! Wrappers of a node's log store and state machine that record what passes through them.
+//! Wrappers around a node's log store and state machine that record every call of interest.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,12 +12,12 @@ use raft_storage::{
 
 use crate::checks::Fact;
 
-/// Something that was observed.
+/// An event recorded by one of the wrappers.
 #[derive(Clone, Debug)]
 pub enum Observation {
-    /// A group of writes was given to the log store.
+    /// A group of writes was submitted to the log store.
     Writing(Arc<[LogWrite]>),
-    /// The last group that the log store was given is on stable storage.
+    /// The last submitted group is on stable storage.
     Synced(Arc<[LogWrite]>),
     /// The start of the log is about to be purged.
     Purging {
@@ -28,18 +28,18 @@ pub enum Observation {
         /// The last entry that the newest complete snapshot contains.
         snapshot: Index,
     },
-    /// Entries were given to the state machine.
+    /// Entries were passed to the state machine.
     Applying(Vec<Entry>),
     /// A snapshot replaced the state.
     Installed(SnapshotMeta),
     /// The node has completed a snapshot of its state.
     SnapshotTaken,
-    /// The state after an index has this hash.
+    /// The state has this hash at this index.
     Hashed(Index, StateHash),
 }
 
 impl Observation {
-    /// This observation as a fact for the checks. `None` if no check needs it.
+    /// Converts the observation to a fact, or `None` if no check needs it.
     pub fn fact(&self, node: NodeId) -> Option<Fact<'_>> {
         Some(match self {
             Observation::Writing(group) => Fact::Writing { node, group },
@@ -55,7 +55,7 @@ impl Observation {
     }
 }
 
-/// The list to which the wrappers of one process add their observations.
+/// The observation buffer that the wrappers of one process share.
 #[derive(Clone, Debug, Default)]
 pub struct Observations {
     list: Arc<Mutex<Vec<Observation>>>,
@@ -73,17 +73,17 @@ impl Observations {
     }
 }
 
-/// A log store that records its writes, and passes all calls on to another one.
+/// A log store that records writes and delegates to an inner store.
 pub struct ObservedLog {
     inner: Box<dyn LogStore>,
     recovered: RecoveredLog,
     observations: Observations,
-    /// The last entry that the durable state contains. The wrapper of the state machine sets it.
+    /// The last entry that the durable state contains, as set by [`ObservedMachine`].
     durable: DurableIndex,
     snapshots: Arc<dyn SnapshotStore>,
 }
 
-/// An index that the wrapper of the state machine sets, and the wrapper of the log reads.
+/// An index that [`ObservedMachine`] sets and [`ObservedLog`] reads.
 #[derive(Clone, Debug, Default)]
 pub struct DurableIndex(Arc<AtomicU64>);
 
@@ -152,16 +152,16 @@ impl LogStore for ObservedLog {
     }
 }
 
-/// A state machine that records what it applies, and passes all calls on to another one.
+/// A state machine that records what it applies and delegates to an inner one.
 pub struct ObservedMachine {
     inner: KvStateMachine,
     observations: Observations,
     durable: DurableIndex,
 }
 
-/// A hash of the state is taken after each batch that ends at a multiple of this index. Nodes
-/// apply different batches, but some batches end at the same index. A difference between two states
-/// stays, so a later hash shows it too.
+/// The state is hashed after each batch that ends at a multiple of this number. Nodes apply
+/// different batches, but some end at the same index. A divergence persists, so a later hash still
+/// reveals it.
 const HASHED_INDEXES: u64 = 64;
 
 impl ObservedMachine {
@@ -252,7 +252,7 @@ impl StateMachine for ObservedMachine {
     }
 }
 
-/// Records when a snapshot is complete. The state up to it is durable then.
+/// Records the completion of a snapshot, which makes the state durable up to its index.
 struct ObservedJob {
     inner: Box<dyn SnapshotJob>,
     observations: Observations,

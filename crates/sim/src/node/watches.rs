@@ -1,4 +1,4 @@
-//! The thread of a node that gives new changes to watches, and wake-ups in simulated time.
+//! A node's watch hub thread, and wakers for simulated time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use raft_storage::StorageError;
 pub struct Woken(AtomicBool);
 
 impl Woken {
-    /// Whether it was woken. It is not any more after that.
+    /// Returns and clears the flag.
     pub fn take(&self) -> bool {
         self.0.swap(false, Ordering::SeqCst)
     }
@@ -33,19 +33,19 @@ impl Wake for Woken {
     }
 }
 
-/// The thread that gives new changes to watches, as a node runs it.
+/// The thread that distributes new changes to watchers.
 ///
-/// It takes the latest state in one run and uses it in the next, since all other threads may run in
-/// between.
+/// It takes a view of the state in one run and uses it in the next, because on a real node any
+/// other thread may run in between.
 pub struct WatchThread {
     reader: KvReader,
     woken: Arc<Woken>,
-    /// The state that it has taken and not used yet.
+    /// The view that was taken and not yet used.
     view: Option<KvView>,
 }
 
 impl WatchThread {
-    /// The thread for the watches of a store.
+    /// Creates the thread for a store.
     pub fn new(reader: KvReader) -> WatchThread {
         let woken = Arc::new(Woken::default());
         let waker = Arc::clone(&woken);
@@ -53,17 +53,17 @@ impl WatchThread {
         WatchThread { reader, woken, view: None }
     }
 
-    /// A stream of the store without watchers.
+    /// Creates a watch stream without watchers.
     pub fn stream(&self) -> WatchStream {
         WatchStream::new(self.reader.clone())
     }
 
-    /// Whether there may be changes that the watchers have not been given.
+    /// Whether there may be changes that have not been distributed.
     pub fn has_work(&self) -> bool {
         self.view.is_some() || self.woken.is_set()
     }
 
-    /// Takes the latest state, or gives the changes of the state that it has taken.
+    /// Takes a view of the state, or distributes the changes of the view taken earlier.
     ///
     /// # Errors
     ///
@@ -83,7 +83,7 @@ impl WatchThread {
         Ok(())
     }
 
-    /// The watchers of the store.
+    /// The store's watcher counts.
     pub fn counts(&self) -> WatchCounts {
         self.reader.watch_hub().counts()
     }

@@ -1,4 +1,4 @@
-//! The simulated operator, who changes the membership and transfers the leadership.
+//! The simulated operator, who requests membership changes and leader transfers.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,20 +13,20 @@ use crate::faults::{Fault, PlannedFault};
 use crate::report::Failure;
 use crate::rng::Rng;
 
-/// The most nodes that exist at a time.
+/// The maximum number of nodes at any time.
 const MAX_NODES: usize = 7;
 /// A membership change that was requested longer ago than this, in microseconds, is considered
-/// failed. A node that was added for it is removed.
+/// failed, and any node started for it is removed.
 const REQUEST_LIFETIME_US: u64 = 10_000_000;
 
-/// The state of the operator.
+/// The operator's state.
 #[derive(Debug)]
 pub(super) struct Admin {
     /// Draws the choices for the current change.
     rng: Rng,
-    /// The lowest id that no node has had.
+    /// The lowest unused node id.
     next_id: u64,
-    /// The snapshot that each new node starts from. It holds the first membership.
+    /// The snapshot that every new node starts from. It holds the initial membership.
     bootstrap: SnapshotMeta,
     /// The memberships that were requested recently, and when. A leader may still append them.
     requested: VecDeque<(Time, Membership)>,
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// Removes the nodes that were added for a change that never happened.
+    /// Removes the nodes that were started for a change that never happened.
     fn remove_unused_nodes(&mut self) -> Result<(), Failure> {
         let now = self.now;
         self.admin.requested.retain(|(at, _)| now.0 < at.0 + REQUEST_LIFETIME_US);
@@ -157,14 +157,14 @@ impl World {
         self.admin.requested.iter().map(|(_, membership)| membership)
     }
 
-    /// Takes an id that no node has had.
+    /// Allocates an unused node id.
     pub(super) fn next_id(&mut self) -> NodeId {
         self.admin.next_id += 1;
         NodeId(self.admin.next_id - 1)
     }
 
-    /// Requests a membership change and starts the nodes `to_start`. Does nothing if the new
-    /// membership would have no quorum without the nodes that have lost their disks.
+    /// Requests a membership change and starts the nodes in `to_start`. Does nothing if the new
+    /// membership would need a node that lost its disk to form a quorum.
     pub(super) fn change(&mut self, leader: NodeId, change: Change, to_start: &[NodeId]) {
         let status = self.nodes.get(&leader).and_then(|node| node.last_status.as_deref());
         if let Some(Ok(next)) = status.map(|status| status.membership.changed(&change)) {
@@ -180,13 +180,12 @@ impl World {
         self.submit_admin(leader, AdminRequest::Change(change), self.setup.request_timeout_us);
     }
 
-    /// Asks a leader to transfer the leadership.
+    /// Requests a leader transfer.
     pub(super) fn transfer(&mut self, leader: NodeId, to: Option<NodeId>) {
         self.submit_admin(leader, AdminRequest::Transfer(to), self.setup.request_timeout_us);
     }
 
-    /// Sends a request to a leader, with a timeout in microseconds. Returns `false` if the leader
-    /// does not accept it.
+    /// Submits an operator request to a leader. Returns `false` if the leader rejects it.
     pub(super) fn submit_admin(
         &mut self,
         leader: NodeId,
@@ -204,7 +203,7 @@ impl World {
         is_accepted
     }
 
-    /// Handles the answer to a request of the operator.
+    /// Handles the response to an operator request.
     pub(super) fn handle_admin_answer(
         &mut self,
         id: NodeId,
@@ -224,14 +223,14 @@ impl World {
         }
     }
 
-    /// Ends a joint phase that waits for the operator.
+    /// Leaves a joint membership that is waiting for the operator.
     pub(super) fn leave_joint(&mut self, leader: NodeId, membership: &Membership) {
         if membership.is_joint() && membership.leave == Leave::Explicit {
             self.change(leader, Change::LeaveJoint, &[]);
         }
     }
 
-    /// The leader of the latest term, and the membership that it uses.
+    /// The leader with the highest term, and its membership.
     pub(super) fn leader(&self) -> Option<(NodeId, Membership)> {
         let statuses = self.nodes.values().filter_map(|node| {
             let status = node.last_status.as_deref();
@@ -241,7 +240,7 @@ impl World {
         Some((latest.id, latest.membership.clone()))
     }
 
-    /// Takes up to `number` new ids, as many as the limit on nodes allows.
+    /// Allocates up to `number` new ids, staying within [`MAX_NODES`].
     fn new_ids(&mut self, number: usize) -> Vec<NodeId> {
         let present = self.nodes.len();
         let number = MAX_NODES.saturating_sub(present).min(number);

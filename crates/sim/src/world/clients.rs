@@ -1,7 +1,7 @@
-//! The simulated clients. Each sends a request to a random node from time to time, even if its last
-//! one has no answer yet. So faults do not lower the load.
+//! The simulated clients. The load is open-loop: each client sends requests to random nodes without
+//! waiting for responses, so faults do not reduce it.
 //!
-//! The background jobs of the nodes are here too, since what they propose is sent like a request.
+//! The nodes' background jobs are here too, because their proposals are submitted like requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,25 +18,25 @@ use crate::report::Failure;
 use crate::rng::Rng;
 use crate::workload::{Generator, Mix, OpId, Outcome, Request, tag_of};
 
-/// Clients continue for this long after chaos, the time of the faults, has ended.
+/// Clients keep sending requests for this long after the chaos phase.
 const REQUESTS_AFTER_CHAOS: Duration = Duration::from_secs(2);
 
-/// The longest time until a client retries a rejected request, in microseconds. It retries half of
-/// them.
+/// The maximum backoff before a rejected request is retried, in microseconds. Half of the rejected
+/// requests are retried.
 const RETRY_US: u64 = 50_000;
 
-/// A request without an answer this long after its deadline is a failure. Slow disks and
-/// installations of snapshots delay an answer by less.
+/// A request that has no response this long after its deadline fails the run. Slow disks and
+/// snapshot installations delay a response by less.
 const ANSWER_GRACE: Duration = Duration::from_secs(10);
 
 /// All clients.
 #[derive(Debug)]
 pub(super) struct Clients {
-    /// By client number.
+    /// Indexed by client id.
     clients: Vec<Client>,
-    /// The requests that have no answer yet.
+    /// The requests in flight.
     pending: BTreeMap<OpId, Pending>,
-    /// The number of requests so far.
+    /// The number of requests sent so far.
     sent: u64,
 }
 
@@ -65,14 +65,14 @@ impl Clients {
         Clients { clients, pending: BTreeMap::new(), sent: 0 }
     }
 
-    /// Whether a request waits for an answer of a node that `is_selected` accepts.
+    /// Whether a request is in flight at any node that matches `is_selected`.
     pub(super) fn any_waits_for(&self, is_selected: impl Fn(NodeId) -> bool) -> bool {
         self.pending.values().any(|pending| is_selected(pending.node))
     }
 }
 
 impl World {
-    /// A client sends its next request to a random node.
+    /// Sends a client's next request to a random node.
     pub(super) fn send_client_request(&mut self, client: u64) -> Result<(), Failure> {
         let continues = match self.phase {
             Phase::Chaos => true,
@@ -127,7 +127,7 @@ impl World {
         self.handle_output(node)
     }
 
-    /// Handles the answer to a request.
+    /// Handles the response to a request.
     pub(super) fn complete_request(&mut self, op: OpId, outcome: Outcome) -> Result<(), Failure> {
         let Some(Pending { client, node, request, since }) = self.clients.pending.remove(&op)
         else {
@@ -144,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    /// A request was rejected. The client may retry it as a new request.
+    /// Possibly schedules a retry of a rejected request, as a new request.
     fn schedule_retry(&mut self, client: u64, request: &Request) {
         let position = usize::try_from(client).unwrap_or(usize::MAX);
         let Some(Client { rng, generator }) = self.clients.clients.get_mut(position) else {
@@ -174,22 +174,22 @@ impl World {
         }
     }
 
-    /// Fails the run if the oldest request is past its deadline. All requests of a run have the
+    /// Fails the run if the oldest request is past its deadline. All requests in a run have the
     /// same timeout.
     fn check_deadlines(&self) -> Result<(), Failure> {
         let Some((op, pending)) = self.clients.pending.first_key_value() else { return Ok(()) };
         let Some(node) = self.nodes.get(&pending.node) else { return Ok(()) };
-        // Allow for clocks that lose time, and for pauses of the process or the state machine.
+        // Allow for slow clocks, process pauses and apply stalls.
         let timeout = Duration::from_micros(self.setup.request_timeout_us) * 11 / 10 + ANSWER_GRACE;
         let since = pending.since.max(node.paused_until).max(node.hangs_until);
         if self.now.since(since) <= timeout {
             return Ok(());
         }
-        let missing = format!("an answer to {op} ({}) from {}", pending.request, pending.node);
+        let missing = format!("a response to {op} ({}) from {}", pending.request, pending.node);
         Err(Failure::Stuck { missing })
     }
 
-    /// Ends all requests at a node without an answer, because its process has ended.
+    /// Fails all requests in flight at a node whose process has exited.
     pub(super) fn fail_pending(&mut self, node: NodeId) -> Result<(), Failure> {
         let pending = self.clients.pending.iter().filter(|(_, pending)| pending.node == node);
         let failed: Vec<(OpId, Outcome)> =
@@ -238,13 +238,13 @@ impl World {
         }
     }
 
-    /// The nodes whose processes run, except those on wiped disks.
+    /// The running nodes, except those on wiped disks.
     pub(super) fn running(&self) -> Vec<NodeId> {
         self.nodes.iter().filter(|(_, node)| node.is_up_unwiped()).map(|(id, _)| *id).collect()
     }
 }
 
-/// A request or an answer, for the trace.
+/// A request or a response, for the trace.
 #[derive(Hash)]
 struct TracedRequest<'a, T> {
     op: OpId,
@@ -258,18 +258,17 @@ impl<T: fmt::Display> fmt::Display for TracedRequest<'_, T> {
     }
 }
 
-// The background jobs of the nodes, and disks that are nearly full. At the end of a run the
-// operator clears the alarms that no member clears.
-
-/// The client number of the nodes' background jobs.
+/// The client id of the nodes' background jobs.
 const BACKGROUND_CLIENT: u64 = 998;
-/// The client number of the operator at the end of a run.
+/// The client id of the operator at the end of a run.
 const OPERATOR_CLIENT: u64 = 997;
-/// The longest time between two runs of the jobs, in microseconds.
+/// The maximum interval between two runs of the background jobs, in microseconds.
 const BACKGROUND_US: u64 = 400_000;
 
+// Background jobs and nearly full disks. At the end of a run, the operator clears the alarms that
+// no member will clear.
 impl World {
-    /// Limits the free space of a disk to some bytes, for some microseconds.
+    /// Limits a disk's free space to `bytes` for `duration_us`.
     pub(super) fn fill_disk(
         &mut self,
         id: NodeId,
@@ -287,7 +286,7 @@ impl World {
         self.run_background(id)
     }
 
-    /// Runs a node's background jobs and schedules the next time, unless the process has ended.
+    /// Runs a node's background jobs and reschedules them, unless the process has exited.
     pub(super) fn background(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         let Some(node) =
             self.nodes.get(&id).filter(|node| node.process_run == process_run && node.is_up())
@@ -305,7 +304,7 @@ impl World {
         self.run_background(id)
     }
 
-    /// Ends the limit on a disk's space if its time is over.
+    /// Lifts the limit on a disk's free space if it has expired.
     pub(super) fn end_space_limit(&mut self, id: NodeId) {
         let now = self.now;
         if let Some(node) = self.nodes.get_mut(&id)
@@ -340,8 +339,8 @@ impl World {
         Ok(())
     }
 
-    /// Asks the leader to clear the alarms that no member clears: those that operators raised, and
-    /// those of members that cannot reach the leader.
+    /// Asks the leader to clear the alarms that no member will clear: those raised by operators,
+    /// and those of members that cannot reach the leader.
     pub(super) fn clear_alarms(
         &mut self,
         leader: NodeId,
@@ -361,7 +360,7 @@ impl World {
         Ok(())
     }
 
-    /// The alarms that are still raised and should not be at the end.
+    /// The alarms that must still be cleared before the run can end.
     pub(super) fn remaining_alarms(&self, leader: NodeId) -> Vec<Alarm> {
         let alarms = self.alarms_at(leader).into_iter().map(|(alarm, _)| alarm);
         alarms.filter(|alarm| !self.is_left_full(alarm.member)).collect()
@@ -372,7 +371,7 @@ impl World {
         self.alarms_at(leader).iter().any(|(alarm, _)| self.is_left_full(alarm.member))
     }
 
-    /// The alarms that are raised, as a node knows them.
+    /// The active alarms, as seen by a node.
     fn alarms_at(&self, id: NodeId) -> Vec<(Alarm, AlarmSource)> {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
         process.map_or_else(Vec::new, |process| process.view().alarms().iter().collect())

@@ -1,4 +1,4 @@
-//! Carries out the planned faults of a simulated run.
+//! The nemesis, which injects the faults of the plan.
 
 use kv_statemachine::{KeyRange, RangeRequest};
 use raft_core::{NodeId, Status, Time};
@@ -13,14 +13,14 @@ use crate::rng::Rng;
 use crate::workload::Request;
 
 impl World {
-    /// Schedules the fault at a position of the plan.
+    /// Schedules the plan's fault at `position`.
     pub(super) fn schedule_fault(&mut self, position: usize) {
         if let Some(planned) = self.plan.get(position) {
             self.queue.push(planned.at, WorldEvent::Fault { position });
         }
     }
 
-    /// A fault of the plan is due.
+    /// Injects the plan's fault at `position` and schedules the next one.
     pub(super) fn start_fault(&mut self, position: usize) -> Result<(), Failure> {
         let Some(&planned) = self.plan.get(position).filter(|_| self.phase == Phase::Chaos) else {
             return Ok(());
@@ -135,7 +135,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends a node's process, or its machine loses power. Counts that with `counter`.
+    /// Kills a node's process or cuts its power, and increments `counter`.
     pub(super) fn kill(
         &mut self,
         planned: &PlannedFault,
@@ -173,8 +173,7 @@ impl World {
         Ok(())
     }
 
-    /// If writes wait for a node's log, the machine loses power while it writes them, in half of
-    /// the cases.
+    /// If the node has log writes queued, cuts the power in the middle of them half of the time.
     fn lose_power_in_group(&mut self, id: NodeId) -> Result<(), Failure> {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.disk_failure.is_none()) else {
@@ -194,7 +193,7 @@ impl World {
         self.handle_result(id, result, false)
     }
 
-    /// Applies a fault to a node if its process runs, and counts it.
+    /// Applies a fault to a node if it is running, and counts the fault.
     fn apply_to_running(&mut self, id: NodeId, counter: Counter, change: impl FnOnce(&mut Node)) {
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) {
             change(node);
@@ -212,7 +211,7 @@ impl World {
         self.apply_to_running(id, Counter::SlowDisk, |node| node.slow_until = until);
     }
 
-    /// Holds back all frames from some nodes to others.
+    /// Holds back all frames from the nodes in `from` to those in `to`.
     pub(super) fn clog(&mut self, from: &[NodeId], to: &[NodeId], until: Time) {
         for &from in from {
             for &to in to {
@@ -222,18 +221,18 @@ impl World {
         }
     }
 
-    /// Cuts a node off from all others.
+    /// Partitions a node from all others.
     pub(super) fn isolate(&mut self, id: NodeId) {
         self.network.partition(&[vec![id], self.other_nodes(id)]);
         self.counts.add(Counter::NodeIsolated);
     }
 
-    /// All nodes except one.
+    /// All nodes except `id`.
     pub(super) fn other_nodes(&self, id: NodeId) -> Vec<NodeId> {
         self.nodes.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Makes a disk operation of a node fail, after some more operations.
+    /// Arranges for a disk operation to fail after `after` more operations.
     fn plan_disk_failure(
         &mut self,
         planned: &PlannedFault,
@@ -248,7 +247,7 @@ impl World {
         }
     }
 
-    /// Heals all links. Transports then notice the processes that have ended.
+    /// Heals all links. The transports then detect the processes that have exited.
     pub(super) fn heal_network(&mut self) {
         self.network.heal();
         self.counts.add(Counter::Heal);
@@ -260,7 +259,8 @@ impl World {
         }
     }
 
-    /// Heals the links of some nodes. Does nothing after chaos, when some links are to stay down.
+    /// Heals the links of `nodes`. Does nothing after the chaos phase, when some links must stay
+    /// down.
     pub(super) fn heal_nodes(&mut self, nodes: &[NodeId]) {
         if self.phase != Phase::Chaos {
             return;
@@ -287,7 +287,7 @@ impl World {
         self.nodes.get(&id).is_some_and(|node| node.is_up())
     }
 
-    /// All nodes that exist.
+    /// The ids of all nodes.
     pub(super) fn node_ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
@@ -299,12 +299,10 @@ impl World {
     }
 }
 
-// Triggered faults: they happen when some node reaches a certain state.
-
-/// The triggered faults that have not happened.
+// The triggered faults that are waiting for their trigger.
 #[derive(Debug, Default)]
 pub(super) struct ArmedFaults {
-    /// In the order in which they were added, each with the time at which it expires.
+    /// In the order they were armed, each with its expiry time.
     waiting: Vec<(Time, PlannedFault, TriggeredFault)>,
 }
 
@@ -325,13 +323,13 @@ impl ArmedFaults {
 }
 
 impl World {
-    /// Adds a triggered fault, which now waits for its trigger.
+    /// Arms a triggered fault.
     pub(super) fn arm(&mut self, planned: &PlannedFault, triggered: TriggeredFault) {
         let until = Time(self.now.0 + triggered.expires_us);
         self.armed_faults.waiting.push((until, *planned, triggered));
     }
 
-    /// A node has reached the state of a trigger. The first fault that waits for it is scheduled.
+    /// Schedules the first fault that is waiting for `trigger`, targeting `node`.
     pub(super) fn fire_trigger(&mut self, trigger: Trigger, node: NodeId) {
         if !self.armed_faults.is_awaited(trigger) {
             return;
@@ -342,8 +340,7 @@ impl World {
         }
     }
 
-    /// Compares a node's status before and after a run, and fires the triggers that it has
-    /// reached.
+    /// Fires the triggers that a node reached between two statuses.
     pub(super) fn fire_status_triggers(&mut self, before: Option<&TriggerStatus>, status: &Status) {
         let now = TriggerStatus::of(status);
         let was = |is: fn(&TriggerStatus) -> bool| before.is_some_and(is);
@@ -381,7 +378,7 @@ impl World {
         disk.is_some_and(|disk| process.driver.is_replacement_waiting(disk.log.last().index))
     }
 
-    /// A triggered fault happens.
+    /// Injects a triggered fault.
     pub(super) fn apply_triggered_fault(
         &mut self,
         planned: &PlannedFault,
@@ -435,12 +432,12 @@ impl TriggerStatus {
     }
 }
 
-/// Draws a change of the membership.
+/// Draws a membership change.
 fn draw_change(planned: &PlannedFault) -> Fault {
     let changes = [
         Fault::AddLearner,
         Fault::Promote,
-        // Removals are repeated, so that they are drawn more often.
+        // Repeated to give removals more weight.
         Fault::Remove,
         Fault::Remove,
         Fault::Remove,
@@ -454,23 +451,16 @@ fn draw_change(planned: &PlannedFault) -> Fault {
     changes[position as usize].clone()
 }
 
-// Deposing a leader that does not notice it.
-//
-// All nodes but the leader and some followers get a report that the leader's process has ended, and
-// for a while none of their messages reach the leader. They elect a new leader immediately. The old
-// leader continues until it notices that it has no quorum. If the links are clogged and not cut,
-// older messages may still reach it.
-
-/// The client number of the reads at a leader that is being deposed.
+/// The client id for reads at a leader that is being deposed.
 const DEPOSE_CLIENT: u64 = 997;
-/// The first such read comes within this many microseconds.
+/// The first such read is sent within this many microseconds.
 const FIRST_READ_US: u64 = 20_000;
-/// The number of attempts to transfer the leadership back to the old leader.
+/// The number of attempts to transfer leadership back to the old leader.
 const TRANSFERS_BACK: u64 = 4;
-/// The longest time between two of these attempts, in microseconds.
+/// The maximum time between two of these attempts, in microseconds.
 const TRANSFER_BACK_US: u64 = 600_000;
-/// The shortest and the longest time until the old leader's slow reads end, in microseconds,
-/// counted from when it is connected again. Usually it leads again by then.
+/// The minimum and maximum time that the old leader's disk reads stay slow after it reconnects, in
+/// microseconds. It is usually the leader again by then.
 const SLOW_READS_US: (u64, u64) = (1_000_000, 4_000_000);
 
 /// What else happens while the leader is deposed.
@@ -484,7 +474,7 @@ enum DeposeVariant {
     Reads,
     /// The old leader is paused, and a client renews leases there.
     Renewals,
-    /// The old leader soon leads again.
+    /// The old leader soon regains leadership.
     LeadsAgain,
 }
 
@@ -500,9 +490,15 @@ impl DeposeVariant {
     }
 }
 
+// Deposing a leader without its knowledge.
+//
+// All nodes except the leader and some of its followers are notified that the leader's process has
+// exited, and for a while none of their messages reach the leader. They elect a new leader
+// immediately, while the old one carries on until it notices that it has lost its quorum. If the
+// links are clogged rather than cut, older messages may still reach it.
 impl World {
-    /// Deposes the leader for some microseconds. With `cuts`, messages between the two sides are
-    /// lost, otherwise they are delayed.
+    /// Deposes the leader for `duration_us`. Messages between the two sides are dropped if `cuts`
+    /// is set, and delayed otherwise.
     pub(super) fn depose(
         &mut self,
         planned: &PlannedFault,
@@ -513,8 +509,7 @@ impl World {
         self.counts.add(Counter::LeaderDeposed);
         // A node that is already cut off would not learn of the next leader.
         self.heal_network();
-        // A stream of random numbers depends on its name. A better name would change the runs of
-        // all seeds.
+        // The name seeds the stream, so renaming it would change the history of every seed.
         let mut rng = planned.rng().fork("coup");
         let variant = DeposeVariant::draw(&mut rng);
         if variant == DeposeVariant::Changes {
@@ -524,7 +519,7 @@ impl World {
         let mut others = self.other_nodes(leader);
         rng.shuffle(&mut others);
         let voters = membership.voters.len();
-        // The nodes that stay with the old leader must leave the others a majority.
+        // The new leader's side must keep a quorum.
         let limit = (voters as u64).div_ceil(2);
         let followers =
             if variant == DeposeVariant::LeadsAgain { limit - 1 } else { rng.below(limit) }
@@ -556,8 +551,8 @@ impl World {
         others.into_iter().try_for_each(|to| self.report_gone_falsely(to, leader))
     }
 
-    /// Schedules reads at the old leader. The first comes while its leadership may still be
-    /// confirmed.
+    /// Schedules reads at the old leader. The first arrives while it may still be able to confirm
+    /// its leadership.
     fn schedule_reads(&mut self, leader: NodeId, duration_us: u64, rng: &mut Rng) {
         for within_us in [FIRST_READ_US, duration_us, duration_us, duration_us] {
             let at = Time(self.now.0 + rng.below(within_us));
@@ -565,8 +560,8 @@ impl World {
         }
     }
 
-    /// A follower misses some of the entries that the old leader appends, so that the leader has
-    /// to read them from its disk.
+    /// Makes a follower miss some of the old leader's entries, so that the leader has to read them
+    /// from disk.
     fn cut_follower(&mut self, leader: NodeId, follower: NodeId, rng: &mut Rng) {
         self.network.cut(leader, follower);
         let within_us = self.setup.election_timeout.as_micros() as u64;
@@ -574,8 +569,8 @@ impl World {
         self.queue.push(at, WorldEvent::HealLink { from: leader, to: follower });
     }
 
-    /// Schedules transfers of the leadership back to the old leader. Reads from its disk that began
-    /// before are still running then. The node `absent` misses the entries in between.
+    /// Schedules leader transfers back to the old leader, while its earlier disk reads are still in
+    /// flight. The node `absent` misses the entries in between.
     fn schedule_transfers_back(
         &mut self,
         leader: NodeId,
@@ -599,7 +594,7 @@ impl World {
         }
     }
 
-    /// A client reads all keys at this node.
+    /// Sends a read of all keys to `node`.
     pub(super) fn read_everything_at(&mut self, node: NodeId) -> Result<(), Failure> {
         if self.phase != Phase::Chaos || !self.running().contains(&node) {
             return Ok(());
@@ -608,7 +603,7 @@ impl World {
         self.send_request(DEPOSE_CLIENT, node, Request::Read(read))
     }
 
-    /// The operator transfers the leadership to this node.
+    /// Requests a leader transfer to `node`.
     pub(super) fn transfer_back(&mut self, node: NodeId) {
         if self.phase == Phase::Chaos
             && let Some((leader, _)) = self.leader().filter(|(leader, _)| *leader != node)
@@ -618,7 +613,7 @@ impl World {
     }
 }
 
-/// A change of the membership as soon as the new leader is elected.
+/// A membership change that is triggered by the new leader's election.
 fn change_at_election(expires_us: u64, rng: &mut Rng) -> TriggeredFault {
     TriggeredFault {
         trigger: Trigger::Elected,

@@ -1,20 +1,20 @@
-//! What is healed permanently when chaos, the time of the faults, ends, and what is not.
+//! Decides which faults are healed at the end of the chaos phase and which are permanent.
 //!
-//! A cluster of `2f + 1` voters tolerates `f` failed ones, however they fail. So in every other
-//! run some nodes stay dead, full, hanging or cut off: as many as the quorums of all memberships
-//! that may be in force can spare. In some of the other runs all nodes are healed, but links
-//! between voters stay down:
+//! A cluster of `2f + 1` voters tolerates `f` failures of any kind. In every other run, some nodes
+//! therefore stay dead, full, stalled or partitioned: as many as the quorum of every possibly
+//! active membership can spare. In some of the remaining runs all nodes are healed, but a partial
+//! partition remains between voters:
 //!
 //! ```text
 //!     A ─── C        A and B cannot reach each other, nor can C and D. Whichever node
-//!     │  ╳  │        leads, one voter does not hear it. But each voter reaches
-//!     D ─── B        a majority, so the leader must stay.
+//!    │  ╳  │        leads, one voter does not hear from it. But each voter reaches
+//!    D ─── B        a majority, so the leader must be stable.
 //! ```
 //!
-//! If voters that do not hear the leader could depose it, such a cluster would never become
-//! stable ("Raft does not guarantee liveness in the face of network faults", Howard and
-//! Abraham, 2020). If only one link is down, a cluster becomes stable by chance, under a leader
-//! that all voters hear.
+//! If voters that do not hear from the leader could depose it, such a cluster would never stabilize
+//! ("Raft does not guarantee liveness in the face of network faults", Howard and Abraham, 2020).
+//! With only one link down, a cluster stabilizes by chance, once it elects a leader that all voters
+//! can reach.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,20 +27,20 @@ use crate::counts::Counter;
 use crate::report::Failure;
 use crate::rng::Rng;
 
-/// A fault of a node that is not healed.
+/// A permanent fault of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LastingFault {
-    /// Its process does not run.
+    /// Its process stays down.
     Dead,
     /// Its disk stays full.
     Full,
-    /// Its state machine applies nothing. Everything else works.
+    /// Apply is stalled. Everything else works.
     Hanging,
     /// No frames reach it or leave it.
     CutOff,
-    /// No frames reach it. The frames that it sends arrive.
+    /// Inbound frames are lost. Outbound frames arrive.
     ReceivesNothing,
-    /// The frames that it sends are lost. It receives frames.
+    /// Outbound frames are lost. Inbound frames arrive.
     SendsNothing,
 }
 
@@ -58,10 +58,9 @@ impl fmt::Display for LastingFault {
 }
 
 impl World {
-    /// Chooses the nodes to heal. The others keep a fault permanently.
+    /// Chooses the nodes to heal. The others get a permanent fault.
     pub(super) fn choose_healed(&mut self) -> Result<(), Failure> {
-        // A stream of random numbers depends on its name. A better name would change the runs of
-        // all seeds.
+        // The name seeds the stream, so renaming it would change the history of every seed.
         let mut rng = self.rng.fork("core");
         let memberships = self.memberships_in_force();
         let sound = self.nodes.iter().filter(|(_, node)| node.disk_state == DiskState::Sound);
@@ -92,8 +91,8 @@ impl World {
         Ok(())
     }
 
-    /// The committed membership and each later one in any log, since that may turn out to be
-    /// committed.
+    /// The memberships that may be active: the committed one, and every later one in any log, since
+    /// it may still be committed.
     pub(super) fn memberships_in_force(&self) -> BTreeSet<Membership> {
         let (index, committed) = &self.committed_membership;
         let disks = self.checks.known().disks.values();
@@ -107,8 +106,8 @@ impl World {
     }
 
     fn leave_faulty(&mut self, id: NodeId, rng: &mut Rng) -> Result<(), Failure> {
-        // Without pre-vote, a node that receives nothing but still sends disrupts the others for
-        // ever (thesis, section 9.6). So the last fault is drawn only with pre-vote.
+        // Without pre-vote, a node that can send but not receive disrupts the others forever
+        // (thesis, section 9.6), so that fault is drawn only with pre-vote.
         let fault = match rng.below(if self.setup.pre_vote { 7 } else { 6 }) {
             0 | 1 => LastingFault::Dead,
             2 => LastingFault::CutOff,
@@ -161,12 +160,12 @@ impl World {
     }
 }
 
-// Links that stay down permanently when chaos ends, though all nodes are healed.
+// Permanent partial partitions between otherwise healthy nodes.
 
 impl World {
-    /// Cuts some links between voters, at least one link of each voter if possible. Each voter
-    /// still reaches a majority. Without pre-vote no link is cut: a voter that does not hear the
-    /// leader would depose it again and again (thesis, section 9.6).
+    /// Cuts some links between voters, at least one per voter if possible, such that each voter
+    /// still reaches a majority. Does nothing without pre-vote, because a voter that does not hear
+    /// from the leader would depose it repeatedly (thesis, section 9.6).
     pub(super) fn cut_some_links(&mut self, rng: &mut Rng) {
         if !self.setup.pre_vote || rng.one_in(2) {
             return;
@@ -220,7 +219,7 @@ impl World {
     }
 }
 
-/// Pairs that cover all nodes. With an odd number of nodes the first one is in two pairs.
+/// Pairs that cover all nodes. With an odd number of nodes, the first node is in two pairs.
 fn pairs(nodes: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     let (pairs, rest) = nodes.as_chunks::<2>();
     let odd = rest.first().zip(nodes.first()).filter(|(odd, first)| odd != first);

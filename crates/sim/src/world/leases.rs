@@ -1,8 +1,8 @@
-//! A simulated client that holds leases. There are few ids, so that leases with the same id follow
-//! each other. Some leases are renewed for a while, others are not.
+//! A simulated client that holds leases. It uses few ids, so that ids are often reused. It renews
+//! some leases for a while and abandons others.
 //!
-//! When a leader has measured that a lease has expired, it proposes this a little later, as a node
-//! with much work does. By then the leader may be deposed, and the lease revoked and granted again.
+//! When a leader finds that a lease has expired, it proposes the expiry after a delay, as a busy
+//! node would. By then the leader may have been deposed, and the lease revoked and granted again.
 
 use kv_statemachine::background::leases::LeaseTiming;
 use kv_statemachine::{
@@ -17,21 +17,21 @@ use crate::report::Failure;
 use crate::rng::Rng;
 use crate::workload::{Generator, LEASES, LeaseOutcome, Mix, Outcome, Request};
 
-/// The client number.
+/// The client id.
 const LEASE_CLIENT: u64 = 996;
 
-/// The longest time between two requests, in microseconds.
+/// The maximum think time between two requests, in microseconds.
 const THINK_US: u64 = 300_000;
 
-/// The longest time until a leader proposes that a lease has expired, in microseconds.
+/// The maximum delay before a leader proposes a lease's expiry, in microseconds.
 const PROPOSAL_US: u64 = 3_000_000;
 
-/// The client, and the jumps of clocks.
+/// The client's state, and the clock jumps that affect its leases.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     rng: Rng,
     generator: Generator,
-    /// When a clock has jumped ahead, and by how many microseconds. A lease may end that much
+    /// The time and size, in microseconds, of each forward clock jump. A lease may expire that much
     /// earlier.
     jumps: Vec<(Time, u64)>,
     /// The client sends nothing until then.
@@ -45,12 +45,12 @@ impl LeaseHolder {
         LeaseHolder { rng, generator, jumps: Vec::new(), silent_until: Time(0) }
     }
 
-    /// A clock has jumped ahead.
+    /// Records a forward clock jump.
     pub(super) fn note_jump(&mut self, now: Time, by_us: u64) {
         self.jumps.push((now, by_us));
     }
 
-    /// The simulated time, plus all jumps of clocks until then.
+    /// The simulated time plus all clock jumps up to that time.
     fn time_at(&self, time: Time) -> Time {
         let jumped = self.jumps.iter().filter(|(at, _)| *at <= time).map(|(_, by_us)| by_us);
         Time(time.0 + jumped.sum::<u64>())
@@ -58,7 +58,7 @@ impl LeaseHolder {
 }
 
 impl World {
-    /// The client sends its next request, in most cases to a node that considers itself the leader.
+    /// Sends the client's next request, usually to a node that considers itself the leader.
     pub(super) fn send_lease_request(&mut self) -> Result<(), Failure> {
         if self.phase != Phase::Chaos {
             return Ok(());
@@ -82,8 +82,8 @@ impl World {
     }
 
     /// Sends a request to a node. While the process is paused, the request waits in its socket. It
-    /// is handled a moment before the frames that wait too, so a deposed leader does not know yet
-    /// that it is deposed.
+    /// is handled just before the frames that are also waiting, so a deposed leader does not yet
+    /// know that it was deposed.
     pub(super) fn send_when_awake(
         &mut self,
         client: u64,
@@ -101,9 +101,9 @@ impl World {
         Ok(())
     }
 
-    /// A leader is paused for longer than the short leases last, also under a later leader. The
-    /// client renews them there, and nowhere else. The old leader gets the renewals a moment before
-    /// it learns that it is deposed.
+    /// Pauses a leader for long enough that short leases expire, even under its successor. The
+    /// client renews them only at the paused leader, which gets the renewals just before it learns
+    /// that it was deposed.
     pub(super) fn renew_at_paused_leader(
         &mut self,
         leader: NodeId,
@@ -121,8 +121,7 @@ impl World {
         Ok(())
     }
 
-    /// Schedules a proposal about the time of leases. It is dropped if the node's process ends
-    /// before.
+    /// Schedules a proposal of a lease expiry or tick. It is dropped if the process exits first.
     pub(super) fn propose_lease_time(&mut self, client: u64, node: NodeId, operation: Operation) {
         let process_run = self.nodes.get(&node).map_or(0, |node| node.process_run);
         let most_us = if self.delays.one_in(4) { PROPOSAL_US } else { 1_000 };
@@ -131,8 +130,8 @@ impl World {
         self.queue.push(at, WorldEvent::LateRequest { client, node, process_run, request });
     }
 
-    /// Records until when a lease must exist, after an answer to its client. `sent` is the time of
-    /// the request.
+    /// Records how long a lease must exist, given a response to its client. `sent` is when the
+    /// request was sent.
     pub(super) fn note_lease_answer(
         &mut self,
         sent: Time,
@@ -157,8 +156,8 @@ impl World {
         self.observe(&Fact::LeasePromised { lease, granted_at, until })
     }
 
-    /// Records the leases that these entries ended because of their time. `known` is the last entry
-    /// that was applied anywhere before.
+    /// Records the leases that these entries expired. `known` is the highest index previously
+    /// applied on any node.
     pub(super) fn note_expired_leases(
         &mut self,
         entries: &[Entry],
@@ -201,7 +200,7 @@ mod tests {
     const MINUTE_US: u64 = 60_000_000;
 
     impl World {
-        /// A calm cluster of three nodes, with the time of leases as on real nodes.
+        /// A healthy three-node cluster with production lease timing.
         fn with_real_lease_timing(seed: u64) -> World {
             let options = Options {
                 nodes: Some(3),
@@ -218,37 +217,37 @@ mod tests {
             world
         }
 
-        /// Lets time pass, without the clients of other tests.
+        /// Advances time without running the lease, user and watch clients.
         fn run_until(&mut self, until: Time) {
             while self.now < until {
-                let (at, event) = self.queue.pop().expect("the cluster runs");
+                let (at, event) = self.queue.pop().expect("event queue is never empty");
                 self.now = at;
                 use WorldEvent::{LeaseRequest, UserRequests, WatchStep};
                 if !matches!(event, LeaseRequest | UserRequests | WatchStep { .. }) {
-                    self.handle(event).expect("nothing fails");
+                    self.handle(event).expect("run should not fail");
                 }
             }
         }
 
         fn leases_at(&self, node: NodeId) -> u64 {
-            let process = self.nodes[&node].process.as_ref().expect("it runs");
+            let process = self.nodes[&node].process.as_ref().expect("node should be running");
             process.view().lease_count()
         }
     }
 
-    /// Nobody renews the lease, and each new leader measures its time anew.
+    /// The lease is never renewed, and each new leader restarts its TTL.
     #[test]
     fn a_lease_of_an_hour_ends_within_65_minutes_though_leaders_change() {
         for seed in 1..=3 {
             let mut world = World::with_real_lease_timing(seed);
             world.run_until(Time(MINUTE_US / 6));
-            let (mut leader, _) = world.leader().expect("one is elected");
+            let (mut leader, _) = world.leader().expect("a leader should be elected");
             let request = GrantLeaseRequest { lease: 1, ttl_seconds: 3600 };
             let grant = Request::Write(Operation::GrantLease(request));
-            world.send_request(LEASE_CLIENT, leader, grant).expect("nothing fails");
+            world.send_request(LEASE_CLIENT, leader, grant).expect("run should not fail");
             let granted = world.now;
             world.run_until(Time(granted.0 + MINUTE_US / 60));
-            assert_eq!(world.leases_at(leader), 1, "seed {seed}: it is not granted");
+            assert_eq!(world.leases_at(leader), 1, "seed {seed}: the lease was not granted");
             let (mut minutes, mut changes) = (0, 0);
             while world.leases_at(leader) > 0 {
                 minutes += 1;
@@ -257,7 +256,7 @@ mod tests {
                     world.transfer(leader, None);
                 }
                 world.run_until(Time(granted.0 + minutes * MINUTE_US));
-                let (now, _) = world.leader().expect("there is a leader");
+                let (now, _) = world.leader().expect("cluster should have a leader");
                 changes += u64::from(now != leader);
                 leader = now;
             }

@@ -1,15 +1,15 @@
-//! The liveness phase: chaos, the time of the faults, is over, and the cluster has to recover.
+//! The recovery phase, which checks liveness: after the chaos phase, the cluster must recover.
 //!
 //! ```text
 //!   chaos ends ─▶ (members catch up while clients write) ─▶ a leader, no joint membership, no
-//!                 request without an answer ─▶ a write at each member
+//!                request in flight ─▶ a write at each member
 //!              ─▶ all entries are applied everywhere ─▶ a read of all keys at each member
 //!              ─▶ maintenance ─▶ all watches have returned all events ─▶ the end
 //! ```
 //!
-//! This applies to the healed nodes that can reach their leader, see [`healing`](super::healing).
-//! All of it must be done within [`RECOVERY_US`]. After that the leader has to stay for a while,
-//! since no fault is left that could depose it.
+//! This applies to the healed nodes that can reach their leader; see [`healing`](super::healing).
+//! Everything must complete within [`RECOVERY_US`]. The leader must then be stable for a while,
+//! since no remaining fault could depose it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -26,17 +26,17 @@ use crate::network::Profile;
 use crate::report::Failure;
 use crate::workload::{OpId, Outcome, Request, Tag};
 
-/// The cluster has to recover within this time, in microseconds. A disk that hangs when chaos ends
-/// may hang for almost a minute, and leases end some seconds after that.
+/// The recovery deadline, in microseconds. A disk that is stalled when the chaos phase ends may
+/// stay stalled for almost a minute, and leases expire some seconds after that.
 const RECOVERY_US: u64 = 80_000_000;
-/// The time between two checks whether the cluster has recovered, in microseconds.
+/// The interval between two recovery checks, in microseconds.
 const CHECK_US: u64 = 50_000;
-/// A leader that stays for this many election timeouts is stable.
+/// A leader that lasts this many election timeouts is stable.
 const STABLE_TIMEOUTS: u32 = 6;
-/// The client number of the final requests. No other client has it.
+/// The client id reserved for the final requests.
 const FINAL_CLIENT: u64 = 999;
 
-/// What has been done in the liveness phase.
+/// The progress of the recovery phase.
 #[derive(Debug, Default)]
 pub(super) struct RecoveryProgress {
     /// The number of final writes that were sent.
@@ -45,17 +45,17 @@ pub(super) struct RecoveryProgress {
     wrote: BTreeSet<NodeId>,
     /// The members that served a read of all keys after that.
     read: BTreeSet<NodeId>,
-    /// How far members are behind while clients write.
+    /// How far members lag while clients write.
     pub(super) catch_up: CatchUp,
-    /// The progress of the maintenance.
+    /// The progress of the maintenance steps.
     pub(super) maintenance: Maintenance,
-    /// The leader and its term after all of that, and since when they have not changed.
+    /// The leader and term once all other steps are done, and when they last changed.
     leadership: Option<((NodeId, Term), Time)>,
 }
 
 impl World {
-    /// Ends chaos: heals the chosen nodes and the links between them. A disk failure that was
-    /// planned earlier may still happen.
+    /// Ends the chaos phase and heals the chosen nodes and the links between them. A disk failure
+    /// that was armed earlier may still happen.
     pub(super) fn end_chaos(&mut self) -> Result<(), Failure> {
         let until = Time(self.now.0 + RECOVERY_US);
         self.phase = Phase::Recovering { since: self.now, until };
@@ -79,8 +79,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks whether the cluster has recovered. If so, performs the final requests and then ends
-    /// the run.
+    /// Checks whether the cluster has recovered. If so, performs the final requests and ends the
+    /// run.
     pub(super) fn check_recovery(&mut self) -> Result<(), Failure> {
         let Phase::Recovering { since, until } = self.phase else { return Ok(()) };
         let leader = self.healed_leader().map(|status| (status.id, status.membership.clone()));
@@ -92,8 +92,8 @@ impl World {
             self.update_catch_up();
         }
         let missing = self.missing();
-        // The final requests and the maintenance take several checks. Each check does what can be
-        // done now.
+        // The final requests and the maintenance span several checks, each of which makes what
+        // progress it can.
         if missing.is_empty()
             && !self.is_catching_up()
             && self.finish_final_requests()?
@@ -113,8 +113,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader of the latest term. A node that is cut off from the healed ones does not count,
-    /// whatever its role is.
+    /// The leader with the highest term, ignoring nodes that are partitioned from the healed ones.
     pub(super) fn healed_leader(&self) -> Option<&Status> {
         let reachable = self.nodes.iter().filter(|(id, _)| !self.cut_off.contains(id));
         let unwiped = reachable.filter(|(_, node)| node.is_up_unwiped());
@@ -123,7 +122,7 @@ impl World {
         leaders.max_by_key(|status| status.hard_state.term)
     }
 
-    /// What the cluster still lacks to be recovered.
+    /// The recovery conditions that are not met yet.
     fn missing(&self) -> Vec<String> {
         let Some(leader) = self.healed_leader() else {
             return vec!["there is no leader".to_owned()];
@@ -131,18 +130,18 @@ impl World {
         let (membership, last) = (&leader.membership, leader.last.index);
         let mut missing = Vec::new();
         if self.nodes.get(&leader.id).is_some_and(|node| node.hangs_until > self.now) {
-            missing.push(format!("{} leads, though its state machine hangs", leader.id));
+            missing.push(format!("{} is still the leader, though its apply is stalled", leader.id));
         }
         if membership.is_joint() {
             missing.push(format!("{} is still in the joint membership {membership}", leader.id));
         }
         if self.clients.any_waits_for(|node| self.healed.contains(&node)) {
-            missing.push("clients still wait for answers".to_owned());
+            missing.push("client requests are still in flight".to_owned());
         }
         let process = self.nodes.get(&leader.id).and_then(|node| node.process.as_ref());
         let leases = process.map_or(0, |process| process.view().lease_count());
         if leases > 0 {
-            missing.push(format!("{leases} leases exist, though nobody renews them"));
+            missing.push(format!("{leases} leases that are not renewed still exist"));
         }
         for alarm in self.remaining_alarms(leader.id) {
             missing.push(format!("the alarm {alarm:?} is still raised"));
@@ -155,14 +154,14 @@ impl World {
                     let applied = status.applied;
                     missing.push(format!("{id} has applied {applied}, but the log ends at {last}"));
                 }
-                None => missing.push(format!("{id} does not run")),
+                None => missing.push(format!("{id} is not running")),
             }
         }
         missing
     }
 
-    /// Writes at each member and, when all entries are applied everywhere, reads all keys there.
-    /// Returns whether all that is done.
+    /// Writes at each member and, once all entries are applied everywhere, reads all keys at each
+    /// member. Returns whether all of that has completed.
     fn finish_final_requests(&mut self) -> Result<bool, Failure> {
         let Some(leader) = self.healed_leader() else { return Ok(false) };
         let members = self.healed_members_reaching(leader.id, &leader.membership);
@@ -185,10 +184,10 @@ impl World {
     /// Sends a final write to a member.
     pub(super) fn send_final_write(&mut self, leader: NodeId, id: NodeId) -> Result<(), Failure> {
         self.recovery.final_writes += 1;
-        // Tags are made as in the module `workload`: the client's number plus multiples of 1,000.
+        // As in `workload`, a tag is the client id plus a multiple of 1,000.
         let tag = Tag(FINAL_CLIENT + self.recovery.final_writes * 1_000);
         let key = Bytes::from_static(b"last");
-        // When a disk is full, the cluster rejects puts, but not deletions.
+        // When a disk is full, the cluster rejects puts but still accepts deletes.
         let write = match self.has_no_space(leader) {
             true => Operation::DeleteRange(tag.delete(&key)),
             false => Operation::Put(tag.put(key, 0)),
@@ -196,7 +195,7 @@ impl World {
         self.send_request(FINAL_CLIENT, id, Request::Write(write))
     }
 
-    /// Whether the same leader has stayed for long enough.
+    /// Whether the leader has been stable for long enough.
     fn is_leader_stable(&mut self) -> bool {
         let Some(leadership) =
             self.healed_leader().map(|status| (status.id, status.hard_state.term))
@@ -225,7 +224,7 @@ impl World {
         [requests].into_iter().chain(others).collect()
     }
 
-    /// Records the answer to a final request.
+    /// Records the response to a final request.
     pub(super) fn note_final_answer(&mut self, client: u64, node: NodeId, outcome: &Outcome) {
         match outcome {
             _ if client != FINAL_CLIENT => {}
@@ -251,14 +250,14 @@ impl World {
         for id in self.healed_members_reaching(leader.id, &leader.membership) {
             self.check_store(id)?;
         }
-        // Requests to a node that stays cut off will never be answered.
+        // Requests to a permanently partitioned node will never get a response.
         for id in self.node_ids() {
             self.fail_pending(id)?;
         }
         self.observe(&Fact::Ended)
     }
 
-    /// Compares a node's store with the model: at each revision that is not compacted.
+    /// Compares a node's store with the model at every uncompacted revision.
     fn check_store(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
             return Ok(());
@@ -287,29 +286,28 @@ impl World {
     }
 }
 
-// Members that catch up while clients write.
-//
-// In some runs clients continue after chaos has ended, until each healed member has caught up.
-// One member was paused for some seconds, and the entries that it lacks are purged. It gets a
-// snapshot, which takes long to arrive. The leader must keep the log after that snapshot.
-// Otherwise the member would need another snapshot, and so on for as long as clients write.
-
-/// A member has caught up when it has applied what was committed this long ago, in microseconds.
+/// A member has caught up once its apply lag is at most this many microseconds.
 const LAG_US: u64 = 1_000_000;
-/// The time that a follower takes for each chunk of a snapshot, in microseconds.
+/// The time a follower takes for each snapshot chunk, in microseconds.
 const CHUNK_US: u64 = 100_000;
-/// The longest pause of the member that has to catch up, in microseconds.
+/// The maximum pause of the member that has to catch up, in microseconds.
 const MAX_PAUSE_US: u64 = 4_000_000;
 
-/// How far members are behind.
+/// Tracks how far members lag.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// The commit index over the last [`LAG_US`], with times.
+    /// Timestamped samples of the commit index over the last [`LAG_US`].
     committed: VecDeque<(Time, Index)>,
     /// All members have caught up.
     is_over: bool,
 }
 
+// Catching up under load.
+//
+// In some runs, clients keep writing after the chaos phase until every healed member has caught up.
+// One member is paused for several seconds, so the entries it lacks are purged and it needs a
+// snapshot, which is slow to transfer. The leader must retain the log after that snapshot.
+// Otherwise the member would need another snapshot, and so on for as long as clients write.
 impl World {
     /// Whether clients continue because members have yet to catch up.
     pub(super) fn is_catching_up(&self) -> bool {
@@ -317,7 +315,7 @@ impl World {
         self.setup.catches_up_under_load && is_recovering && !self.recovery.catch_up.is_over
     }
 
-    /// The least duration of a run of a node's fetch worker, in microseconds. Only followers are
+    /// The minimum duration of a run of a node's fetch worker, in microseconds. Only followers are
     /// slowed down.
     pub(super) fn chunk_us(&self, id: NodeId) -> u64 {
         let status = self.nodes.get(&id).and_then(|node| node.last_status.as_deref());
@@ -325,8 +323,7 @@ impl World {
         if follows && self.is_catching_up() { CHUNK_US } else { 0 }
     }
 
-    /// Pauses one of the healed nodes for some seconds, in the runs in which a member has to catch
-    /// up while clients write. Does nothing in other runs.
+    /// Pauses one healed node for several seconds, if this run tests catching up under load.
     fn pause_member_for_catch_up(&mut self) {
         let leader = self.healed_leader().map(|status| status.id);
         let others: Vec<NodeId> =
@@ -360,24 +357,13 @@ impl World {
     }
 }
 
-// What has to work at the end besides writes and reads: the operator's requests, and the purge
-// of the logs.
-//
-// ```text
-//   a transfer to a dead voter times out ─▶ a learner is added, and removed
-//     ─▶ a transfer to a healed voter ─▶ writes, until each healed member needs a snapshot
-//     ─▶ no healed member's log is longer than its limits allow
-// ```
-//
-// Each request may fail for a while and is retried. None needs more than the healed majority.
-
-/// The test writes until each member needs a snapshot, unless that takes more entries than this.
+/// The run writes until each member needs a snapshot, unless that takes more entries than this.
 const MAX_WRITTEN: u64 = 200;
 
-/// The progress of the maintenance.
+/// The progress of the maintenance steps.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    /// The request that has no answer yet, and until when to wait for it.
+    /// The request in flight, and its deadline.
     pending: Option<(AdminRequest, Time)>,
     /// A transfer to a dead voter has timed out.
     transfer_timed_out: bool,
@@ -389,8 +375,18 @@ pub(super) struct Maintenance {
     target: Option<Index>,
 }
 
+// Maintenance: besides writes and reads, operator requests and log purging must work after
+// recovery.
+//
+// ```text
+//   a transfer to a dead voter times out ─▶ a learner is added, and removed
+//     ─▶ a transfer to a healed voter ─▶ writes, until each healed member needs a snapshot
+//     ─▶ no healed member's log is longer than its limits allow
+// ```
+//
+// A request may fail for a while, and is retried. None needs more than the healed majority.
 impl World {
-    /// Performs the next step of the maintenance. Returns whether all is done.
+    /// Performs the next maintenance step. Returns whether all steps are done.
     pub(super) fn finish_maintenance(&mut self) -> Result<bool, Failure> {
         let Some(leader) = self.healed_leader().cloned() else { return Ok(false) };
         let pending = self.recovery.maintenance.pending.as_ref();
@@ -410,7 +406,7 @@ impl World {
         Ok(false)
     }
 
-    /// The next request of the operator.
+    /// The operator's next request.
     fn next_maintenance_request(&mut self, leader: &Status) -> Option<AdminRequest> {
         if let Some(dead) =
             self.dead_voter(leader).filter(|_| !self.recovery.maintenance.transfer_timed_out)
@@ -426,7 +422,7 @@ impl World {
         transfer_target.map(|transfer_target| AdminRequest::Transfer(Some(transfer_target)))
     }
 
-    /// A voter that is dead or cannot be reached.
+    /// A voter that is dead or unreachable.
     fn dead_voter(&self, leader: &Status) -> Option<NodeId> {
         let is_gone = |id: &NodeId| !self.is_up(*id) || self.cut_off.contains(id);
         let mut voters = leader.membership.voters.iter().copied();
@@ -440,8 +436,8 @@ impl World {
         voters.find(|id| *id != leader.id && healed.contains(id))
     }
 
-    /// The next change for the learner, by what is committed. If one of the two changes was not
-    /// acknowledged, starts again with another learner.
+    /// The next change for the learner, based on the committed membership. If either change was not
+    /// acknowledged, starts over with another learner.
     fn next_step(&mut self) -> Option<Step> {
         let committed = &self.committed_membership.1;
         match self.recovery.maintenance.learner {
@@ -456,7 +452,7 @@ impl World {
         }
     }
 
-    /// Records the answer to a request of the operator.
+    /// Records the response to an operator request.
     pub(super) fn note_maintenance_answer(&mut self, answer: &AdminAnswer) {
         let maintenance = &mut self.recovery.maintenance;
         if maintenance.pending.take_if(|(request, _)| *request == answer.request).is_none() {
@@ -483,8 +479,8 @@ impl World {
         }
     }
 
-    /// Writes, unless the log has reached the target and no member's log is too long. Returns
-    /// whether that is so.
+    /// Keeps writing until the log has reached the target and no member's log is too long. Returns
+    /// whether both conditions hold.
     fn write_until_logs_are_purged(&mut self, leader: &Status) -> Result<bool, Failure> {
         let bound = self.max_log_entries();
         let last = leader.last.index;
@@ -494,7 +490,7 @@ impl World {
             return Ok(true);
         }
         let healed = self.healed_members_reaching(leader.id, &leader.membership);
-        // The log grows while a snapshot is taken, and is purged after it.
+        // The log grows while a snapshot is being taken, and is purged afterwards.
         let takes_snapshot = |id: &NodeId| {
             self.nodes[id].last_status.as_deref().is_some_and(|status| status.takes_snapshot)
         };
@@ -507,13 +503,13 @@ impl World {
         Ok(false)
     }
 
-    /// The most entries that a log may have. There are more if a member is not healed: it may have
-    /// been catching up, and the log is kept for it.
+    /// The maximum number of entries in a log. It is higher if a member is not healed, because the
+    /// log may be retained for that member to catch up.
     fn max_log_entries(&self) -> u64 {
         self.setup.max_log_entries(self.nodes.keys().any(|id| !self.healed.contains(id)))
     }
 
-    /// The healed members whose logs are longer than their limits allow.
+    /// The healed members whose logs exceed their limits.
     fn long_logs(&self) -> Vec<String> {
         let bound = self.max_log_entries();
         let Some(leader) = self.healed_leader() else { return Vec::new() };
@@ -523,12 +519,12 @@ impl World {
         let long = statuses.filter(|status| length(status) > bound);
         let describe = |status: &Status| {
             let (id, length) = (status.id, length(status));
-            format!("the log of {id} holds {length} entries, but at most {bound} are allowed")
+            format!("the log of {id} has {length} entries, more than the limit of {bound}")
         };
         long.map(describe).collect()
     }
 
-    /// What is still to be done.
+    /// Describes the remaining maintenance steps.
     pub(super) fn missing_maintenance(&self) -> Vec<String> {
         let Maintenance { pending, transfer_timed_out, learner, transferred, target } =
             &self.recovery.maintenance;

@@ -1,4 +1,4 @@
-//! Lost disks: the simulator damages or wipes some disks, and the operator replaces their nodes.
+//! Data loss: the nemesis corrupts or wipes disks, and the operator replaces the affected nodes.
 //!
 //! ```text
 //!   damaged ─▶ the node starts, and nothing was lost ──────────▶ continues
@@ -8,8 +8,8 @@
 //!           └▶ it starts, but no peer accepts it ─────────────┘
 //! ```
 //!
-//! The number of lost nodes is limited: each membership that may be in force must have a quorum
-//! without them.
+//! The number of lost nodes is limited: every possibly active membership must have a quorum without
+//! them.
 
 use bytes::Bytes;
 use raft_core::{Change, Leave, Membership, NodeId, Step, Time};
@@ -20,12 +20,12 @@ use crate::counts::Counter;
 use crate::faults::PlannedFault;
 use crate::report::Failure;
 
-/// The longest time until the operator takes care of a lost node, in microseconds.
+/// The maximum time until the operator deals with a lost node, in microseconds.
 const REPLACE_US: u64 = 3_000_000;
 
 impl World {
-    /// Kills a process and changes some durable bytes of its log. Every fourth time it changes the
-    /// newest snapshot instead, and the process continues.
+    /// Kills a process and corrupts synced data in its log. One time in four, corrupts the newest
+    /// snapshot instead and leaves the process running.
     pub(super) fn damage(&mut self, planned: &PlannedFault, id: NodeId) -> Result<(), Failure> {
         let mut rng = planned.rng();
         if rng.one_in(4) && self.damage_snapshot(planned, id) {
@@ -43,8 +43,8 @@ impl World {
         Ok(())
     }
 
-    /// Changes some bytes of a node's newest snapshot while its process runs. Returns `false` if
-    /// that is not allowed or there is no snapshot.
+    /// Corrupts a running node's newest snapshot. Returns `false` if that is not allowed or there
+    /// is no snapshot.
     pub(super) fn damage_snapshot(&mut self, planned: &PlannedFault, id: NodeId) -> bool {
         let may_damage = self.may_damage(id);
         let Some(node) = self.nodes.get_mut(&id).filter(|_| may_damage) else { return false };
@@ -56,24 +56,24 @@ impl World {
         is_damaged
     }
 
-    /// Whether a node's disk may be damaged. Only one disk may be lost at a time.
+    /// Whether a node's disk may be corrupted. Only one disk may be lost at a time.
     fn may_damage(&self, id: NodeId) -> bool {
         let none_is_lost = self.nodes.values().all(|node| node.disk_state != DiskState::Lost);
         let is_sound = self.nodes.get(&id).is_some_and(|node| node.disk_state == DiskState::Sound);
         none_is_lost && is_sound && self.can_lose(id)
     }
 
-    /// Handles a node that refused to start on its damaged disk, as it should. The operator will
-    /// replace it.
+    /// Handles a node that correctly refused to start on a corrupt disk. The operator will replace
+    /// it.
     pub(super) fn handle_rejected_start(&mut self, id: NodeId, error: &str) {
         self.note_of(id, "lost", error);
         self.counts.add(Counter::DamageRejected);
         self.mark_lost(id);
     }
 
-    /// Restarts a machine with an empty disk. Does so only if a committed entry has recorded the
-    /// storage id of the old disk on all nodes. Before that, no node could notice that the disk is
-    /// another one, and the operator would have to notice it (docs/rules.md, rule 13).
+    /// Restarts a machine with an empty disk, but only once a committed entry has recorded the old
+    /// disk's storage id on all nodes. Until then no node could detect the swap, and it would be up
+    /// to the operator (docs/rules.md, rule 13).
     pub(super) fn wipe(&mut self, planned: &PlannedFault, id: NodeId) -> Result<(), Failure> {
         let is_recorded = self.node_ids().iter().all(|other| {
             let known = self.checks.known();
@@ -90,8 +90,8 @@ impl World {
         }
         self.crash(id, CrashKind::PowerLoss)?;
         let rng = planned.rng().fork("wiped");
-        // With this planted bug, no peer notices that the disk is empty. So the node is not marked
-        // as wiped. It takes part as before, and the checks must find the loss.
+        // With this planted bug, no peer notices that the disk is empty. The node is therefore not
+        // marked as wiped: it participates as before, and the checks must detect the data loss.
         let has_bug = self.has_bug_keeps_no_records();
         if let Some(node) = self.nodes.get_mut(&id) {
             node.disks = crate::node::Disks::new(id, &rng);
@@ -117,8 +117,8 @@ impl World {
         self.queue.push(at, WorldEvent::ReplaceLost { node: id });
     }
 
-    /// The operator adds a new node in the place of a lost one, and stops the lost one when its
-    /// removal is committed.
+    /// Adds a new node in place of a lost one, and stops the lost node once its removal is
+    /// committed.
     pub(super) fn replace_lost(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get(&id).filter(|_| self.phase == Phase::Chaos) else {
             return Ok(());
@@ -160,8 +160,7 @@ impl World {
             && self.has_quorum_without(Some(id), self.memberships_in_force().iter())
     }
 
-    /// Whether each of the memberships has a quorum without the lost nodes, and without
-    /// `also_lost`.
+    /// Whether every membership has a quorum without the lost nodes and `also_lost`.
     pub(super) fn has_quorum_without<'a>(
         &self,
         also_lost: Option<NodeId>,

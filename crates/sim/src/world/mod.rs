@@ -1,16 +1,16 @@
-//! The simulated cluster: nodes, network, clients, operator and faults, in simulated time.
+//! The simulated cluster: nodes, network, clients, operator and nemesis, in simulated time.
 //!
 //! ```text
 //!            0                       chaos ends                     recovered
 //!   faults   ├── drawn from the seed ──┤ all nodes, or a majority, are healed permanently
 //!   clients  ├── requests to any node ─┤ ── a few more ──┤
-//!   checks   ├── each fact when it happens ───────────────────┤ the whole history
+//!  checks   ├── each fact as it happens ─────────────────────┤ the whole history
 //!                    safety                       liveness
 //! ```
 //!
-//! One loop takes the next event from a queue and handles it. All random numbers are derived from
-//! the run's seed, and the simulated code is deterministic. So a seed always gives the same
-//! history.
+//! This is a discrete-event simulation: a single loop pops the next event from a queue and handles
+//! it. All randomness derives from the seed and the code under test is deterministic, so a seed
+//! always produces the same history.
 
 mod admin;
 mod clients;
@@ -54,8 +54,7 @@ use nodes::Node;
 use setup::Setup;
 use watches::Watches;
 
-/// The limit of events in a simulated second. If there are more, nodes send messages to each other
-/// without end.
+/// The maximum number of events per simulated second. More indicates an endless message storm.
 const MAX_EVENTS_PER_SECOND: u64 = 50_000;
 
 /// Runs one seed.
@@ -63,8 +62,8 @@ pub fn run(seed: u64, options: &Options, trace: Trace) -> Report {
     run_up_to(u64::MAX, seed, options, trace)
 }
 
-/// Runs one seed until the trace has `lines` lines. The current event is completed, so there may
-/// be a few more. A run that ends this way has not failed.
+/// Runs one seed until the trace has `lines` lines, or slightly more because the current event is
+/// completed. A run that is cut short this way has not failed.
 pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Report {
     #[cfg(feature = "planted-bugs")]
     let _planted = options.mutation.map(|mutation| raft_core::plant(mutation.name()));
@@ -86,7 +85,7 @@ pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Repo
     Report { seed, trace_hash, lines, counts: world.counts, ended, recovered, failure }
 }
 
-/// The numbers of the faults in a run with these options, in rising order.
+/// The numbers of the faults in a run with these options, in ascending order.
 pub fn faults(seed: u64, options: &Options) -> Vec<u32> {
     let world = World::new(seed, options, Trace::silent());
     let mut numbers: Vec<u32> = world.plan.faults().iter().map(|planned| planned.number).collect();
@@ -106,45 +105,45 @@ struct World {
     nodes: BTreeMap<NodeId, Node>,
     clients: Clients,
     leases: LeaseHolder,
-    /// Draws the requests of users, and the changes of their permissions.
+    /// The stream for authenticated requests and permission changes.
     users: Rng,
     watches: Watches,
     admin: Admin,
     plan: Plan,
     armed_faults: ArmedFaults,
-    /// Draws delays and the choices for which there is no other stream.
+    /// The stream for delays, and for any choice without a dedicated stream.
     delays: Rng,
     checks: Checks,
     counts: Counts,
     trace: Trace,
-    /// The run ends when the trace has more lines.
+    /// The run is cut short when the trace exceeds this length.
     max_lines: u64,
     phase: Phase,
     /// The current second and the number of events in it.
     event_rate: (u64, u64),
     /// The last committed membership and the index of its entry.
     committed_membership: (Index, Membership),
-    /// The incarnations (random ids of process runs) that ran on a wiped disk.
+    /// The incarnations (random process ids) that ran on a wiped disk.
     wiped_incarnations: BTreeSet<Incarnation>,
-    /// The handshakes that failed: the node that connected, its incarnation, and the other node.
+    /// The failed handshakes: the dialing node, its incarnation, and the peer.
     failed_handshakes: BTreeSet<(NodeId, Incarnation, NodeId)>,
-    /// The nodes that are healed when chaos ends.
+    /// The nodes that are healed when the chaos phase ends.
     healed: BTreeSet<NodeId>,
-    /// The nodes that stay cut off from the healed ones, in one or both directions.
+    /// The nodes that stay partitioned from the healed ones, in one or both directions.
     cut_off: BTreeSet<NodeId>,
     recovery: RecoveryProgress,
-    /// How long the recovery took after chaos ended.
+    /// How long recovery took after the chaos phase.
     recovered: Option<Duration>,
 }
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Faults happen.
+    /// Faults are injected.
     Chaos,
-    /// The faults are over, and the cluster has to recover by a deadline.
+    /// Fault injection has stopped, and the cluster must recover by a deadline.
     Recovering {
-        /// When chaos ended.
+        /// When the chaos phase ended.
         since: Time,
         /// The deadline.
         until: Time,
@@ -158,12 +157,12 @@ enum Phase {
 enum WorldEvent {
     /// A worker of a process runs.
     RunWorker { node: NodeId, process_run: u64, worker: Worker },
-    /// A worker's run ends, and the other workers get its results.
+    /// A worker's run completes, and its results become visible to the other workers.
     WorkerDone { node: NodeId, process_run: u64, worker: Worker },
-    /// The Raft core of a process has to run, because one of its deadlines has passed.
+    /// A timer of a process's Raft core has expired.
     Wakeup { node: NodeId, process_run: u64 },
-    /// A frame arrives. If `only_to_run` is given, only this run of the receiver's process may get
-    /// the frame.
+    /// A frame arrives. If `only_to_run` is set, only that run of the receiver's process may get
+    /// it.
     FrameArrives {
         from: NodeId,
         sender_incarnation: Incarnation,
@@ -172,11 +171,11 @@ enum WorldEvent {
         bytes: Bytes,
         is_damaged: bool,
     },
-    /// A node's transport reports that a peer's process has ended.
+    /// A node's transport reports that a peer's process has exited.
     PeerGone { to: NodeId, peer: NodeId, incarnation: Incarnation },
     /// A node's transport reports that a stream to a peer broke.
     PeerUnreachable { to: NodeId, peer: NodeId },
-    /// A node's log store does its idle work, in a pause between writes.
+    /// A node's log store does its idle work between writes.
     LogIdle { node: NodeId, process_run: u64 },
     /// A node's transport reports that a peer is connected.
     PeerConnected { to: NodeId, peer: NodeId },
@@ -192,27 +191,27 @@ enum WorldEvent {
     HealLink { from: NodeId, to: NodeId },
     /// A client reads at a leader that is being deposed.
     ReadAt { node: NodeId },
-    /// The operator transfers the leadership back to a node.
+    /// The operator transfers leadership back to a node.
     TransferBack { node: NodeId },
     /// A client sends its next request.
     ClientRequest { client: u64 },
-    /// The client that holds leases sends its next request.
+    /// The lease-holding client sends its next request.
     LeaseRequest,
     /// The operator changes permissions, and users send requests.
     UserRequests,
-    /// A client that watches keys takes its next step.
+    /// A watch client takes its next step.
     WatchStep { client: usize },
-    /// A node's thread for watches runs.
+    /// A node's watch hub thread runs.
     GiveChanges { node: NodeId, process_run: u64 },
-    /// A node sends updates on a connection of a client that watches keys.
+    /// A node sends updates on a watch connection.
     SendUpdates { client: usize, connection: u64 },
-    /// A node reads history for such a connection, or gives to it what was read.
+    /// A node reads history for a watch connection, or delivers the batch that it has read.
     ReadHistory { connection: u64 },
-    /// A request reaches a run of a node's process later than it was sent.
+    /// A delayed request reaches the given run of a node's process.
     LateRequest { client: u64, node: NodeId, process_run: u64, request: Box<Request> },
     /// A client retries a request that was rejected.
     ClientRetry { client: u64, request: Box<Request> },
-    /// Chaos ends.
+    /// The chaos phase ends.
     EndChaos,
     /// The operator replaces a lost node.
     ReplaceLost { node: NodeId },
@@ -236,8 +235,7 @@ impl World {
             let gap_us = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
             setup.chaos_us = setup.chaos_us.min(last.saturating_add(gap_us));
         }
-        // A stream of random numbers depends on its name. Better names would change the runs of all
-        // seeds.
+        // The names seed the streams, so renaming them would change the history of every seed.
         let variant = match options.variant {
             0 => rng.clone(),
             number => rng.fork("shaken").fork_number(number),
@@ -393,7 +391,7 @@ impl World {
         self.checks.observe(fact).map_err(Failure::Violated)
     }
 
-    /// Adds a line about the whole cluster to the trace.
+    /// Adds a cluster-wide line to the trace.
     fn note<D: Display + ?Sized>(&mut self, what: &'static str, detail: &D) {
         self.trace.note(self.now, None, what, detail);
     }

@@ -1,4 +1,4 @@
-//! The simulated nodes: their disks, and how their processes start and end.
+//! The lifecycle of simulated nodes: boot, crash and restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,57 +14,57 @@ use crate::counts::Counter;
 use crate::node::{Booted, Clock, DiskFailure, Disks, Observation, Process, ProcessConfig, Worker};
 use crate::report::Failure;
 
-/// The longest time until a process that could not start is started again, in microseconds.
+/// The maximum backoff before a process that failed to start is restarted, in microseconds.
 const RESTART_US: u64 = 2_000_000;
 
-/// A node. Its process may be running or not.
+/// A node, whose process may or may not be running.
 pub(super) struct Node {
     pub(super) disks: Disks,
     pub(super) process: Option<Process>,
     pub(super) clock: Clock,
-    /// Draws how long the workers take.
+    /// Draws the workers' delays and durations.
     pub(super) timing: WorkerTiming,
-    /// The number of starts of the process so far. It identifies the current run of the process.
+    /// How many times the process has started, which identifies its current run.
     pub(super) process_run: u64,
-    /// The random id of the last run, which the node's messages carry.
+    /// The random id of the latest run, which the node's messages carry.
     pub(super) incarnation: Incarnation,
     /// The process is paused until then.
     pub(super) paused_until: Time,
     /// The disk is slow until then.
     pub(super) slow_until: Time,
-    /// Reads from the disk are slow until then.
+    /// Disk reads are slow until then.
     pub(super) slow_reads_until: Time,
-    /// The state machine applies nothing until then.
+    /// Apply is stalled until then.
     pub(super) hangs_until: Time,
-    /// A planned failure of an operation on its disk.
+    /// A disk failure that has been armed.
     pub(super) disk_failure: Option<DiskFailure>,
-    /// The time until the process starts again after it ends, in microseconds.
+    /// The downtime before the process restarts, in microseconds.
     pub(super) down_us: u64,
-    /// While a run of the log worker lasts: the syncs that were observed in it. They are reported
-    /// to the checks when the run ends, since no other worker may rely on them earlier.
+    /// The syncs observed during the log worker's current run. They are reported to the checks only
+    /// when the run completes, since no other worker may rely on them earlier.
     pub(super) unreported_syncs: Option<Vec<Observation>>,
-    /// The planned failure happens at the first operation of the next group that the log writes.
+    /// The armed failure hits the first operation of the log's next group.
     pub(super) fails_next_group: bool,
-    /// Whether its disks still hold all that the node has acknowledged.
+    /// Whether its disks still hold everything that the node has acknowledged.
     pub(super) disk_state: DiskState,
     /// The node's disk was wiped, so the node has forgotten its votes and its log.
     pub(super) is_wiped: bool,
     /// The new node that is to replace it.
     pub(super) replacement: Option<NodeId>,
-    /// Its disk has little space until then.
+    /// Its disk is nearly full until then.
     pub(super) full_until: Time,
     /// When the node was added.
     pub(super) added_at: Time,
-    /// Its process never starts again.
+    /// Its process never restarts.
     pub(super) stays_dead: bool,
-    /// Whether the machine is on. If it is, it rejects connections to an ended process.
+    /// Whether the machine is on, in which case connections to an exited process are refused.
     pub(super) is_machine_on: bool,
     /// The peers that the transport will soon report as unreachable.
     pub(super) reporting_unreachable: BTreeSet<NodeId>,
     /// When a peer was last reported gone.
     pub(super) peer_gone_at: Option<Time>,
-    /// The storage ids of its peers that its transport has recorded. Those of removed members stay
-    /// until the process ends.
+    /// The peers' storage ids that its transport has recorded. Those of removed members are kept
+    /// until the process exits.
     pub(super) recorded_storage_ids: BTreeMap<NodeId, u64>,
     /// The status of the Raft core after its last run.
     pub(super) last_status: Option<Box<Status>>,
@@ -75,25 +75,25 @@ pub(super) struct Node {
     pub(super) wakeup_at: Time,
     /// Whether idle work of the log store is scheduled.
     pub(super) idle_scheduled: bool,
-    /// Whether a run of the thread that gives changes to watches is scheduled.
+    /// Whether a run of the watch hub thread is scheduled.
     pub(super) hub_scheduled: bool,
 }
 
-/// Whether a node's disks still hold all that the node has acknowledged.
+/// Whether a node's disks still hold everything that the node has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DiskState {
-    /// They hold all of it.
+    /// Nothing is lost.
     Sound,
-    /// Something was damaged. The next start or the next read of it will show whether it matters.
+    /// Data was corrupted. The next start or the next read will show whether it matters.
     Suspect,
-    /// Something is lost, and the node has to be replaced.
+    /// Data is lost, and the node must be replaced.
     Lost,
 }
 
-/// How a process ends.
+/// How a process crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CrashKind {
-    /// The process is killed or ends. Its machine and the page cache stay up.
+    /// The process is killed or exits. The machine stays up and keeps its page cache.
     Process,
     /// The machine loses power.
     PowerLoss,
@@ -109,17 +109,17 @@ impl fmt::Display for CrashKind {
 }
 
 impl Node {
-    /// Whether its process runs.
+    /// Whether its process is running.
     pub(super) fn is_up(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whether its process runs, and not on a wiped disk.
+    /// Whether its process is running on a disk that was not wiped.
     pub(super) fn is_up_unwiped(&self) -> bool {
         self.is_up() && !self.is_wiped
     }
 
-    /// Marks the disks as sound again if their damage can do no harm any more.
+    /// Marks the disks as sound again if the corruption has become harmless.
     pub(super) fn recheck_disk(&mut self) {
         if self.disk_state == DiskState::Suspect
             && self.is_up()
@@ -261,9 +261,9 @@ impl World {
         self.handle_output(id)
     }
 
-    /// Ends a node's process, if it runs, and schedules the next start.
+    /// Crashes a node's process, if it is running, and schedules the restart.
     pub(super) fn crash(&mut self, id: NodeId, crash_kind: CrashKind) -> Result<(), Failure> {
-        // The syncs are on the disk, however the process ends.
+        // Completed syncs are durable, however the process crashes.
         self.report_syncs(id)?;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else {
             return Ok(());
@@ -300,7 +300,7 @@ impl World {
         Ok(())
     }
 
-    /// Schedules the start of an ended process after its downtime.
+    /// Schedules the restart of a crashed process after its downtime.
     fn boot_later(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.get(&id) {
             let at = Time(self.now.0 + node.down_us);
@@ -308,13 +308,13 @@ impl World {
         }
     }
 
-    /// Schedules another try for a process that could not start, as a supervisor does.
+    /// Schedules another attempt for a process that failed to start, as a supervisor would.
     fn restart_later(&mut self, id: NodeId) {
         let at = Time(self.now.0 + self.delays.between(100_000, RESTART_US));
         self.queue.push(at, WorldEvent::Boot { node: id });
     }
 
-    /// The planned failure of a disk has happened.
+    /// Handles an armed disk failure that has happened.
     pub(super) fn handle_disk_failure(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let disk_failure = node.disk_failure.take();
@@ -354,7 +354,7 @@ impl World {
         }
     }
 
-    /// A transport reports that a peer is connected, and the peer's storage id.
+    /// Reports a newly connected peer and its storage id to a node.
     pub(super) fn report_connected(&mut self, to: NodeId, peer: NodeId) {
         if !self.handshake(to, peer) {
             return;
@@ -369,7 +369,7 @@ impl World {
         self.deliver(to, TransportEvent::PeerConnected { peer, incarnation, storage_id });
     }
 
-    /// Gives an event of the transport to a process. Returns `false` if there is no process.
+    /// Delivers a transport event to a node. Returns `false` if its process is not running.
     pub(super) fn deliver(&mut self, to: NodeId, event: TransportEvent) -> bool {
         let Some(process) = self.nodes.get_mut(&to).and_then(|node| node.process.as_mut()) else {
             return false;

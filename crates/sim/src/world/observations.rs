@@ -1,4 +1,4 @@
-//! Records what was observed in a simulated node: for the checks, the counters and the trace.
+//! Feeds a node's observations to the checks, the counters and the trace.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -15,7 +15,7 @@ use crate::node::Observation;
 use crate::report::Failure;
 
 impl World {
-    /// Records what was observed in a node.
+    /// Records a node's observations.
     pub(super) fn record_observations(
         &mut self,
         id: NodeId,
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Counts the entries that a group of writes replaced, on the disk or in the group itself.
+    /// Counts the entries that a group of writes overwrote, on disk or within the group.
     fn count_group(&mut self, id: NodeId, group: &[LogWrite]) {
         let Some(disk) = self.checks.known().disks.get(&id) else { return };
         let (mut last, mut counts) = (disk.log.last().index, Vec::new());
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// Counts what an entry does when the first node applies it.
+    /// Counts an entry's effects the first time any node applies it.
     fn count_committed(&mut self, entry: &Entry) {
         if entry.index <= self.checks.known().committed.last() {
             return;

@@ -1,4 +1,4 @@
-//! The settings of a simulated run: the cluster's size, its configuration and its network.
+//! The randomized settings of a run: cluster size, configuration and network profile.
 
 use std::time::Duration;
 
@@ -14,53 +14,53 @@ use crate::options::{self, Options};
 use crate::rng::Rng;
 use crate::workload::Mix;
 
-/// The least number of requests that all clients together send in a second.
+/// The minimum total request rate of all clients, per second.
 const MIN_OPERATIONS: u64 = 51;
-/// The largest number of requests that all clients together send in a second.
+/// The maximum total request rate of all clients, per second.
 const MAX_OPERATIONS: u64 = 60;
 
-/// The largest drift of a clock, in parts per million: 5 %.
+/// The maximum clock drift, in parts per million (5%).
 const MAX_DRIFT_PPM: u64 = 50_000;
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// The first voters.
+    /// The initial voters.
     pub nodes: Vec<NodeId>,
-    /// The first learners.
+    /// The initial learners.
     learners: Vec<NodeId>,
-    /// How the network behaves during chaos.
+    /// The network profile during the chaos phase.
     pub network: Profile,
     /// The number of clients.
     pub clients: u64,
     /// The mix of their requests.
     pub mix: Mix,
-    /// The longest time between two requests of a client, in microseconds.
+    /// The maximum think time between two requests of a client, in microseconds.
     pub think_us: u64,
-    /// How long faults happen, in microseconds.
+    /// The length of the chaos phase, in microseconds.
     pub chaos_us: u64,
-    /// The timeout of a request, in microseconds.
+    /// The request timeout, in microseconds.
     pub request_timeout_us: u64,
-    /// The longest time for a sync of a disk, in microseconds.
+    /// The maximum fsync latency, in microseconds.
     pub sync_us: u64,
-    /// The largest drift of a node's clock, in parts per million.
+    /// The maximum clock drift, in parts per million.
     pub max_drift_ppm: u64,
     pub election_timeout: Duration,
     heartbeat_interval: Duration,
     apply_timeout: Duration,
-    /// Whether candidates ask for pre-votes.
+    /// Whether pre-vote is enabled.
     pub pre_vote: bool,
     limits: Limits,
     driver_limits: DriverLimits,
-    /// After chaos clients continue until all members have caught up, and snapshots are slow.
+    /// After the chaos phase, clients continue until all members catch up, and snapshots are slow.
     pub catches_up_under_load: bool,
-    /// The history that leaders keep when they compact automatically. `None`: they do not.
+    /// The retention of auto-compaction. `None` disables it.
     pub auto_compaction: Option<AutoCompaction>,
     /// Whether the run has users and permissions.
     pub has_users: bool,
-    /// How the time of leases is measured.
+    /// The lease timing.
     pub lease_timing: LeaseTiming,
-    /// The limits of watches, if they are small. `None`: the default, which no run reaches.
+    /// Small watch limits, or `None` for the defaults, which no run reaches.
     pub watch_limits: Option<WatchConfig>,
 }
 
@@ -116,7 +116,7 @@ impl Setup {
             catches_up_under_load,
             auto_compaction: auto_compaction(&mut rng.fork("auto compaction")),
             has_users: rng.fork("users").one_in(4),
-            // Short times, so that a run has long leases too.
+            // Short thresholds, so that long leases are exercised too.
             lease_timing: LeaseTiming {
                 long_ttl: Duration::from_secs(2),
                 clock_interval: Duration::from_millis(300),
@@ -137,13 +137,13 @@ impl Setup {
         DriverConfig { limits: self.driver_limits.clone(), ..DriverConfig::new(config) }
     }
 
-    /// How much earlier than promised a lease may end because clocks drift, in microseconds.
+    /// How much earlier than promised a lease may expire because of clock drift, in microseconds.
     pub fn lease_tolerance_us(&self, ttl_us: u64) -> u64 {
         let timeout_us = self.election_timeout.as_micros() as u64;
         (2 * ttl_us + 4 * timeout_us) * self.max_drift_ppm / 1_000_000 + 1_000
     }
 
-    /// The first membership.
+    /// The initial membership.
     pub fn membership(&self) -> Membership {
         let mut membership = Membership::of_voters(self.nodes.iter().copied());
         let learners = self.learners.iter().map(|id| (*id, Member::default()));
@@ -151,14 +151,14 @@ impl Setup {
         membership
     }
 
-    /// The clock of a new node. Each clock shows a different time.
+    /// Creates the clock of a new node, with a random offset and drift.
     pub fn clock(&self, now: Time, rng: &mut Rng) -> Clock {
         let drift_ppm = rng.between(0, 2 * self.max_drift_ppm) as i64;
         Clock::new(now, Time(rng.below(1 << 40)), drift_ppm - self.max_drift_ppm as i64)
     }
 
-    /// The most entries of a log in which nothing waits to be applied or purged. It is more if the
-    /// log is kept for a member that never catches up.
+    /// The maximum number of entries in a log with nothing left to apply or purge. It is higher if
+    /// the log is retained for a member that never catches up.
     pub fn max_log_entries(&self, is_kept: bool) -> u64 {
         let Limits { snapshot_entries, trailing_bytes, catch_up_bytes, .. } = self.limits;
         let kept = if is_kept { catch_up_bytes } else { 0 };
@@ -166,15 +166,15 @@ impl Setup {
     }
 }
 
-/// In every third run leaders compact automatically. The history that they keep is short, so that
-/// they sometimes compact before the clients do.
+/// Enables auto-compaction in every third run. The retention is short, so that leaders sometimes
+/// compact before the clients do.
 fn auto_compaction(rng: &mut Rng) -> Option<AutoCompaction> {
     let kept = Duration::from_millis(rng.between(100, 1_000));
     rng.one_in(3).then_some(AutoCompaction::Periodic(kept))
 }
 
-/// In every other run, and with the least limits, the limits of watches are so small that watchers
-/// often fall behind.
+/// In every other run, and with minimal limits, the watch limits are so small that watchers often
+/// fall behind.
 fn watch_limits(rng: &mut Rng, least: bool) -> Option<WatchConfig> {
     let mut at_most = |most| if least { 1 } else { rng.between(1, most) };
     let limits = WatchConfig {
@@ -205,8 +205,8 @@ fn limits(rng: &mut Rng) -> Limits {
     }
 }
 
-/// Limits with which a member that was away for some seconds needs a snapshot of many chunks, and
-/// with which the leader can keep the log until the snapshot has arrived.
+/// Limits under which a member that was away for several seconds needs a snapshot of many chunks,
+/// and the leader can retain the log until that snapshot has arrived.
 fn for_catch_up(limits: Limits, driver_limits: DriverLimits) -> (Limits, DriverLimits) {
     let limits = Limits {
         snapshot_entries: limits.snapshot_entries.min(20),
@@ -222,7 +222,7 @@ fn for_catch_up(limits: Limits, driver_limits: DriverLimits) -> (Limits, DriverL
     (limits, driver_limits)
 }
 
-/// Draws a number whose logarithm is distributed almost evenly, so that each order of magnitude is
+/// Draws from an approximately log-uniform distribution, so that every order of magnitude is
 /// likely.
 fn log_uniform(rng: &mut Rng, low: u64, high: u64) -> u64 {
     let mut top = low;

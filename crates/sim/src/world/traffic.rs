@@ -1,4 +1,4 @@
-//! Simulates the frames between nodes, and the reports and handshakes of their transports.
+//! The simulated transport: frames, connection events and handshakes.
 
 use bytes::Bytes;
 use raft_core::{Body, Incarnation, Membership, Message, NodeId, Time};
@@ -15,7 +15,7 @@ use crate::network::{Delivery, Lane};
 use crate::node::CLUSTER;
 use crate::report::Failure;
 
-/// The longest time until a transport notices that a peer is unreachable, in microseconds.
+/// The maximum time a transport takes to detect an unreachable peer, in microseconds.
 const MAX_NOTICE_US: u64 = 600_000;
 
 impl World {
@@ -48,8 +48,8 @@ impl World {
                     self.counts
                         .add_many(Counter::ForwardDuplicated, u64::from(duplicate_at.is_some()));
                 }
-                // The duplicate of a forwarded write may reach only the present process of the
-                // receiver, since the connection ends with that process.
+                // A duplicate of a forwarded write may reach only the receiver's current process,
+                // because the connection does not outlive that process.
                 let present_run =
                     (lane == Lane::Forward).then(|| self.process_run_of(to)).flatten();
                 let copies = [Some((at, None)), duplicate_at.map(|at| (at, present_run))];
@@ -74,8 +74,8 @@ impl World {
         Ok(())
     }
 
-    /// A frame is lost. Both ends notice a cut link after a while, since a connection needs both
-    /// directions. They notice the loss of a single frame only sometimes.
+    /// Handles a lost frame. Both ends eventually detect a cut link, since a connection needs both
+    /// directions. They only sometimes detect the loss of a single frame.
     fn handle_lost(&mut self, from: NodeId, to: NodeId, lane: Lane, cut: bool) {
         self.trace.note_value(self.now, from, "lost", &to, || format!("to {to}"));
         if lane == Lane::Snapshot {
@@ -89,7 +89,7 @@ impl World {
         }
     }
 
-    /// A frame arrives.
+    /// Handles an arriving frame.
     pub(super) fn arrive(
         &mut self,
         from: NodeId,
@@ -104,7 +104,7 @@ impl World {
         let frame = match codec::decode(bytes) {
             Ok(frame) => frame,
             Err(error) => {
-                let what = format!("{to} cannot read what {from} wrote: {error}");
+                let what = format!("{to} cannot decode a frame from {from}: {error}");
                 return Err(Failure::Panicked(what));
             }
         };
@@ -118,7 +118,7 @@ impl World {
         Ok(())
     }
 
-    /// A frame arrives with a flipped bit. The transport must notice that, and closes the
+    /// Handles a frame with a flipped bit, which the transport must detect before it closes the
     /// connection.
     pub(super) fn reject_damaged(
         &mut self,
@@ -127,7 +127,7 @@ impl World {
         bytes: &Bytes,
     ) -> Result<(), Failure> {
         if let Ok(frame) = codec::decode(bytes) {
-            return Err(Failure::Accepted(format!("{to} took from {from}: {frame}")));
+            return Err(Failure::Accepted(format!("{to} accepted from {from}: {frame}")));
         }
         self.counts.add(Counter::FrameDamaged);
         self.schedule_unreachable(from, to);
@@ -135,7 +135,7 @@ impl World {
         Ok(())
     }
 
-    /// Schedules a report of a node's transport that a peer is unreachable.
+    /// Schedules a transport event that tells node `id` that `peer` is unreachable.
     pub(super) fn schedule_unreachable(&mut self, id: NodeId, peer: NodeId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         if node.reporting_unreachable.insert(peer) {
@@ -144,7 +144,7 @@ impl World {
         }
     }
 
-    /// A node's transport reports that a stream to a peer broke.
+    /// Notifies a node that its stream to a peer broke.
     pub(super) fn report_unreachable(&mut self, to: NodeId, peer: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&to) else { return Ok(()) };
         node.reporting_unreachable.remove(&peer);
@@ -155,9 +155,9 @@ impl World {
         Ok(())
     }
 
-    /// Schedules the reports that a process has ended. The other nodes notice it by a rejected
-    /// connection, or by a handshake with the next process, which has another incarnation (a random
-    /// id). If `to` is given, only that node notices it.
+    /// Schedules the notifications that a process has exited. Peers detect this through a refused
+    /// connection, or through a handshake with the next process, which has a different incarnation
+    /// (a random id). If `to` is set, only that node is notified.
     pub(super) fn schedule_gone_reports(
         &mut self,
         peer: NodeId,
@@ -173,7 +173,7 @@ impl World {
         }
     }
 
-    /// A node's transport checks whether a peer's process still runs.
+    /// Lets a node's transport probe whether a peer's process is still running.
     pub(super) fn probe(&mut self, from: NodeId, peer: NodeId) {
         let Some(node) = self.nodes.get(&peer) else { return };
         if !node.is_up() && node.is_machine_on {
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// A node's transport reports that a peer's process has ended.
+    /// Notifies a node that a peer's process has exited.
     pub(super) fn report_gone(
         &mut self,
         to: NodeId,
@@ -199,9 +199,9 @@ impl World {
         Ok(())
     }
 
-    /// A node's transport wrongly reports that a peer's process has ended. It concludes this when
-    /// all connections to the peer are closed and a new one is rejected. But something other than
-    /// the peer, such as a firewall, can reject a connection too.
+    /// Falsely notifies a node that a peer's process has exited. A transport concludes this when
+    /// all connections to the peer are closed and a new one is refused, but a firewall, for
+    /// example, can refuse connections too.
     pub(super) fn report_gone_falsely(&mut self, to: NodeId, peer: NodeId) -> Result<(), Failure> {
         let Some(other) = self.nodes.get(&peer).filter(|other| other.is_up_unwiped()) else {
             return Ok(());
@@ -216,7 +216,7 @@ impl World {
         self.nodes.get(&id).map(|node| node.process_run)
     }
 
-    /// All other nodes whose processes run.
+    /// All other running nodes.
     pub(super) fn peers_of(&self, id: NodeId) -> Vec<NodeId> {
         let others = self.nodes.iter().filter(|(other, node)| **other != id && node.is_up());
         others.map(|(other, _)| *other).collect()
@@ -239,16 +239,14 @@ fn lane_of(body: &FrameBody) -> Lane {
     }
 }
 
-// Handshakes: the real checks of [`raft_net::Identity`], by the storage ids in each node's own
-// membership.
+// Handshakes, using the production checks of [`raft_net::Identity`] and the storage ids in each
+// node's own membership.
 //
-// A process on a wiped disk has the id of a member but has forgotten its votes and entries. No
-// other node may accept a message from it or send it one (docs/rules.md, rule 13). If one does, the
-// run has failed.
+// A process on a wiped disk has a member's id but has forgotten its votes and entries. The run
+// fails if any other node exchanges a message with it (docs/rules.md, rule 13).
 
 impl World {
-    /// Whether a frame may be delivered: only if a connection between the two processes would be
-    /// allowed.
+    /// Whether a frame may be delivered, which requires that the two processes could connect.
     pub(super) fn may_deliver(
         &mut self,
         from: NodeId,
@@ -260,8 +258,8 @@ impl World {
         let has_wiped_end =
             self.wiped_incarnations.contains(&sender_incarnation) || self.is_wiped(to);
         if !sender_runs || !self.is_up(to) {
-            // One of the two processes has ended, so there is no handshake. A frame that was sent
-            // before may still arrive, unless one of them ran on a wiped disk.
+            // One of the processes has exited, so there is no handshake. A frame already in flight
+            // may still arrive, unless either process ran on a wiped disk.
             return Ok(!has_wiped_end);
         }
         if !self.handshake(from, to) {
@@ -270,10 +268,10 @@ impl World {
         if has_wiped_end {
             let (unwiped, wiped) = if self.is_wiped(to) { (from, to) } else { (to, from) };
             if !self.is_member_for(unwiped, wiped) {
-                // The unwiped node has started with an uncommitted removal of the wiped one in its
-                // log, so it has recorded no storage id for it. It ignores messages of a node that
-                // is no member. If the removal is replaced, the storage id is known again, and the
-                // connection ends.
+                // The intact node started with an uncommitted removal of the wiped node in its log,
+                // so it recorded no storage id for it. It ignores messages from non-members. If the
+                // removal is overwritten, the storage id is known again and the connection is
+                // closed.
                 return Ok(false);
             }
             let what =
@@ -289,8 +287,8 @@ impl World {
         status.is_some_and(|status| status.membership.members.contains_key(&other))
     }
 
-    /// Checks the handshake between two running processes. If it fails, the node that connected
-    /// gets a report, once.
+    /// Performs the handshake between two running processes. If it fails, the dialing node is
+    /// notified once.
     pub(super) fn handshake(&mut self, from: NodeId, to: NodeId) -> bool {
         let (Some(client), Some(server)) = (self.nodes.get(&from), self.nodes.get(&to)) else {
             return false;
@@ -335,8 +333,8 @@ impl World {
         false
     }
 
-    /// Whether a node with an empty directory learns from a peer that it existed before. One peer is
-    /// enough, if the node can reach it and the peer has recorded its storage id.
+    /// Whether a node with an empty data directory would learn from a peer that it existed before.
+    /// One reachable peer that has recorded its storage id is enough.
     pub(super) fn is_known_to_peers(&self, id: NodeId) -> bool {
         self.peers_of(id).into_iter().any(|peer| {
             let knows = |node: &Node| {

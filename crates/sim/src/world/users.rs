@@ -1,7 +1,8 @@
 //! Simulated users, and an operator who keeps changing their permissions.
 //!
-//! Each change is sent together with some requests of users. So a request is often permitted when a
-//! node proposes it, and no longer at its place in the log. The keys are not those of other clients.
+//! Each change is sent together with several user requests, so a request is often authorized when
+//! it is proposed but no longer when it is applied. The keys are disjoint from those of other
+//! clients.
 
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
@@ -13,13 +14,13 @@ use crate::report::Failure;
 use crate::rng::Rng;
 use crate::workload::{LEASES, Request};
 
-/// The client number.
+/// The client id.
 const USER_CLIENT: u64 = 995;
-/// The longest time between two changes, in microseconds.
+/// The maximum think time between two changes, in microseconds.
 const THINK_US: u64 = 400_000;
 
 impl World {
-    /// Sends a change of users, and requests of users, each to a random node.
+    /// Sends an auth change and several user requests, each to a random node.
     pub(super) fn send_user_requests(&mut self) -> Result<(), Failure> {
         if self.phase != Phase::Chaos {
             return Ok(());
@@ -40,7 +41,7 @@ impl World {
     }
 }
 
-/// Users with a role of the same name. These changes are repeated until authentication is enabled.
+/// Creates users, each with a role of the same name. Repeated until authentication is enabled.
 fn first_changes() -> Vec<AuthChange> {
     let role = AuthChange::AddRole { role: "ann".into() };
     [role]
@@ -80,7 +81,7 @@ fn changes(rng: &mut Rng) -> Vec<AuthChange> {
     }]
 }
 
-/// A request of a user who has logged in at this auth revision, or just before.
+/// A request from a user who logged in at this auth revision or just before it.
 fn request(rng: &mut Rng, auth_revision: u64) -> Request {
     let auth_revision = (!rng.one_in(4)).then(|| auth_revision - rng.below(2));
     let caller = match rng.one_in(20) {

@@ -1,14 +1,14 @@
-//! Clients that watch keys, and the part of the nodes that serves them.
+//! Watch clients, and the node-side tasks that serve them.
 //!
 //! ```text
-//!   apply ── wakes ─▶ GiveChanges ─────▶ the queue of a connection ── SendUpdates ─▶ client
+//!  apply ── wakes ─▶ RunWatchHub ─────▶ the queue of a connection ── SendUpdates ─▶ client
 //!                                                  ▲
 //!                     ReadHistory ─────────────────┘
 //! ```
 //!
-//! A client opens and ends watches, reads slowly for a while, loses its connection or moves to
-//! another member, and continues there after the last revision that it knows of. When chaos is over,
-//! it stays at a healed member, and gets all events without doing anything.
+//! A client opens and cancels watches, reads slowly for a while, and loses its connection or moves
+//! to another member, where it resumes after the last revision it has seen. After the chaos phase
+//! it stays connected to a healed member, and must receive all events without further action.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,69 +29,69 @@ use crate::rng::Rng;
 
 /// The number of clients.
 const CLIENTS: usize = 3;
-/// The most watches of a client.
+/// The maximum number of watches per client.
 const MAX_WATCHES: usize = 3;
-/// The shortest and the longest time between two steps of a client, in microseconds.
+/// The minimum and maximum time between two steps of a client, in microseconds.
 const STEP_US: (u64, u64) = (50_000, 1_500_000);
-/// The longest time for which a client reads slowly, in microseconds …
+/// The maximum duration of a period of slow reading, in microseconds.
 const SLOW_US: u64 = 5_000_000;
-/// … and the longest time that it takes for an update then.
+/// The maximum time that a slow client takes per update, in microseconds.
 const SLOW_READ_US: u64 = 800_000;
-/// A watch that starts in the past or in the future starts at most this many revisions away.
+/// The maximum distance between a watch's start revision and the current revision.
 const REVISIONS: u64 = 60;
 
-/// All clients that watch keys.
+/// All watch clients.
 pub(super) struct Watches {
-    /// Draws how long threads and tasks of the nodes take.
+    /// The stream for the scheduling delays of the nodes' threads and tasks.
     delays: Rng,
     clients: Vec<Client>,
     /// The number of watches so far.
     opened: u64,
     /// The number of connections so far.
     connected: u64,
-    /// The reads of history in progress, by connection. They continue when the connection is lost.
+    /// The history reads in flight, by connection. They continue even if the connection is lost.
     reads: BTreeMap<u64, Read>,
 }
 
 struct Client {
     rng: Rng,
-    /// By number.
+    /// By watch id.
     watches: BTreeMap<u64, Watch>,
     connection: Option<Connection>,
     reads_slowly_until: Time,
 }
 
-/// A watch, as its client knows it.
+/// A watch, as seen by its client.
 struct Watch {
-    /// With the first revision that the client wants, or 0 until it knows that.
+    /// The start revision is the first one the client wants, or 0 until that is known.
     request: WatchRequest,
-    /// The client has all events before this revision, and continues here.
+    /// The client has all events before this revision, and resumes from it.
     next: i64,
-    /// The start revision in its request on the current connection.
+    /// The start revision requested on the current connection.
     requested: i64,
 }
 
-/// A connection of a client.
+/// A client's connection.
 struct Connection {
     number: u64,
     node: NodeId,
     /// The run of the node's process.
     process_run: u64,
     stream: WatchStream,
-    /// The numbers of the watches, by the ids of their watchers in the stream.
+    /// Maps the stream's watcher ids to watch ids.
     watchers: BTreeMap<i64, u64>,
-    /// Whether the task that sends updates was woken …
+    /// Whether the task that sends updates was woken.
     woken: Arc<Woken>,
-    /// … and whether it will run anyway.
+    /// Whether that task is already scheduled.
     is_scheduled: bool,
-    /// The client has asked for a notification of the progress and has not got it.
+    /// The client has requested a progress notification and not yet received it.
     awaits_progress: bool,
-    /// All watchers have been given everything that the node had applied, and nothing but a new
-    /// watcher or a snapshot has changed that.
+    /// All watchers have caught up with the node's applied state. Only a new watcher or a snapshot
+    /// resets this.
     is_up_to_date: bool,
 }
 
-/// A read of history.
+/// A history read.
 struct Read {
     client: usize,
     node: NodeId,
@@ -121,8 +121,8 @@ impl Watches {
         }
     }
 
-    /// The delay until a thread that was woken runs, in microseconds. It is sometimes long enough
-    /// for many commits.
+    /// The scheduling delay of a woken thread, in microseconds. It is sometimes long enough for
+    /// many commits.
     pub(super) fn thread_delay_us(&mut self) -> u64 {
         match self.delays.below(20) {
             0 => self.delays.between(2_000, 300_000),
@@ -131,7 +131,7 @@ impl Watches {
     }
 }
 
-// The clients.
+// The client side.
 
 impl World {
     pub(super) fn begin_watches(&mut self) {
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// A client takes its next step.
+    /// Performs a client's next step.
     pub(super) fn step_watch_client(&mut self, number: usize) {
         let client = &mut self.watches.clients[number];
         let pause_us = client.rng.between(STEP_US.0, STEP_US.1);
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// After chaos, a client moves to a healed member and stays there.
+    /// After the chaos phase, moves a client to a healed member, where it stays.
     fn move_to_healed(&mut self, number: usize) {
         let Some(leader) = self.healed_leader() else { return };
         let members = self.healed_members_reaching(leader.id, &leader.membership);
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// A client connects to a node, instead of its last one, and continues its watches there.
+    /// Reconnects a client to a node and resumes its watches there.
     fn connect_watches(&mut self, number: usize, id: NodeId) {
         let client = &mut self.watches.clients[number];
         client.connection = None;
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// A client asks how far its watches are.
+    /// Requests a progress notification.
     fn request_progress(&mut self, number: usize) {
         if let Some(connection) = &mut self.watches.clients[number].connection {
             connection.stream.request_progress();
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// A client opens another watch.
+    /// Opens another watch.
     fn open_watch(&mut self, number: usize) {
         let seen = self.checks.known().seen_revision;
         let keys = self.setup.mix.keys;
@@ -235,7 +235,7 @@ impl World {
         self.start_watch(number, watch);
     }
 
-    /// Starts a watch on the client's connection, where the client continues.
+    /// Starts or resumes a watch on the client's connection.
     fn start_watch(&mut self, number: usize, watch: u64) {
         let client = &mut self.watches.clients[number];
         let (Some(connection), Some(Watch { request, next, requested })) =
@@ -247,11 +247,11 @@ impl World {
         let revision = process.map_or(0, |process| process.view().revision());
         *requested = *next;
         let continued = WatchRequest { start_revision: *next, ..request.clone() };
-        let watcher = connection.stream.add(0, continued).expect("the request is valid");
+        let watcher = connection.stream.add(0, continued).expect("watch request is valid");
         connection.watchers.insert(watcher, watch);
         connection.is_up_to_date = false;
         if *next == 0 {
-            // The answer tells the client the revision after which the watch begins.
+            // The response tells the client the revision after which the watch begins.
             *next = revision + 1;
             request.start_revision = *next;
         }
@@ -261,7 +261,7 @@ impl World {
         self.schedule_updates(number, 0);
     }
 
-    /// A client ends its oldest watch.
+    /// Cancels a client's oldest watch.
     fn end_watch(&mut self, number: usize) {
         let client = &mut self.watches.clients[number];
         let Some((watch, _)) = client.watches.pop_first() else { return };
@@ -302,7 +302,7 @@ fn draw_request(rng: &mut Rng, keys: u64, seen: i64) -> WatchRequest {
     }
 }
 
-// The nodes.
+// The node side.
 
 impl World {
     /// Schedules a run of the task that sends updates to a client, unless one is scheduled.
@@ -315,7 +315,7 @@ impl World {
         }
     }
 
-    /// Schedules the tasks of a node that were woken.
+    /// Schedules a node's woken tasks.
     fn schedule_woken(&mut self, node: NodeId) {
         for number in 0..CLIENTS {
             let connection = self.watches.clients[number].connection.as_ref();
@@ -325,7 +325,7 @@ impl World {
         }
     }
 
-    /// A node's thread for watches runs.
+    /// Runs a node's watch hub thread.
     pub(super) fn give_changes(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process_run == process_run)
         else {
@@ -343,7 +343,7 @@ impl World {
         Ok(())
     }
 
-    /// A node sends updates on a connection, until there are none or the client reads slowly.
+    /// Sends updates on a connection until there are none left or the client reads slowly.
     pub(super) fn send_updates(&mut self, number: usize, connection: u64) -> Result<(), Failure> {
         loop {
             let client = &mut self.watches.clients[number];
@@ -365,7 +365,7 @@ impl World {
             };
             self.take_update(number, &update)?;
             let client = &mut self.watches.clients[number];
-            // A notification that is wrong does harm only if the client continues there.
+            // A wrong progress notification does harm only if the client resumes from it.
             let is_progress = matches!(update, WatchUpdate::Progress { .. });
             let updates_per_loss = if is_progress { 10 } else { 100 };
             if self.phase == Phase::Chaos && client.rng.one_in(updates_per_loss) {
@@ -378,7 +378,7 @@ impl World {
         }
     }
 
-    /// A client gets an update.
+    /// Delivers an update to a client.
     fn take_update(&mut self, number: usize, update: &WatchUpdate) -> Result<(), Failure> {
         let client = &mut self.watches.clients[number];
         let connection = client.connection.as_mut().expect("the update came on a connection");
@@ -394,7 +394,7 @@ impl World {
                 vec![*connection.watchers.get(watcher).expect("the update names a watcher")]
             }
         };
-        // With small limits, a watcher may fall behind although its client reads quickly.
+        // With small limits, a watcher may fall behind even if its client reads quickly.
         let is_up_to_date = connection.is_up_to_date && self.setup.watch_limits.is_none();
         if let WatchUpdate::Compacted { watcher, .. } = update {
             connection.watchers.remove(watcher);
@@ -431,7 +431,7 @@ impl World {
         Ok(())
     }
 
-    /// There are no updates for a client. If watchers are behind, a thread reads for them.
+    /// Starts a history read for an idle connection if any of its watchers are behind.
     fn read_history_for(&mut self, number: usize) {
         let Some(connection) = &mut self.watches.clients[number].connection else { return };
         let (client, node, process_run) = (number, connection.node, connection.process_run);
@@ -450,7 +450,7 @@ impl World {
         connection.is_up_to_date |= !is_reading && has_all;
     }
 
-    /// A thread reads history for a connection, or gives to it what it has read.
+    /// Reads a batch of history for a connection, or delivers the batch that was read.
     pub(super) fn read_history(&mut self, connection: u64) -> Result<(), Failure> {
         let Some(read) = self.watches.reads.remove(&connection) else { return Ok(()) };
         let Read { client, node: id, process_run, step } = read;
@@ -474,7 +474,7 @@ impl World {
         Ok(())
     }
 
-    /// Notifies the clients of a node that want to know the progress, from time to time.
+    /// Occasionally sends progress notifications to a node's clients that asked for them.
     pub(super) fn notify_watches(&mut self, id: NodeId) {
         for number in 0..CLIENTS {
             let connection = self.watches.clients[number].connection.as_mut();
@@ -487,13 +487,13 @@ impl World {
         }
     }
 
-    /// A snapshot has replaced the state of a node. Changes that its watchers need may be missing.
+    /// Records that a snapshot replaced a node's state, so its watchers may be missing changes.
     pub(super) fn note_installation(&mut self, id: NodeId) {
         let connections = self.watches.clients.iter_mut().flat_map(|it| &mut it.connection);
         connections.filter(|it| it.node == id).for_each(|it| it.is_up_to_date = false);
     }
 
-    /// A process has ended, and so have the connections to it.
+    /// Closes the watch connections of a process that has exited.
     pub(super) fn close_watches(&mut self, id: NodeId) {
         for client in &mut self.watches.clients {
             client.connection.take_if(|connection| connection.node == id);
@@ -501,7 +501,7 @@ impl World {
         self.watches.reads.retain(|_, read| read.node != id);
     }
 
-    /// What clients still lack at the end: events, notifications of the progress, connections.
+    /// What clients still lack at the end: events, progress notifications, connections.
     pub(super) fn missing_events(&self) -> Vec<String> {
         let model = &self.checks.known().model;
         let latest = model.revision();
@@ -518,15 +518,15 @@ impl World {
             let starts_later = watches.values().any(|watch| watch.requested > latest);
             let awaits_progress = connection.as_ref().is_some_and(|it| it.awaits_progress);
             if awaits_progress && !watches.is_empty() && !starts_later {
-                missing.push(format!("client {number} waits for a notification of the progress"));
+                missing.push(format!("client {number} is waiting for a progress notification"));
             }
         }
         missing.extend(self.forgotten_watchers());
         missing
     }
 
-    /// Watchers that a node still has although their clients have ended them. It would keep
-    /// compacted history for them.
+    /// Leaked watchers: those that a node still has after their clients cancelled them. The node
+    /// would retain compacted history for them.
     fn forgotten_watchers(&self) -> Vec<String> {
         let mut forgotten = Vec::new();
         for (id, node) in &self.nodes {

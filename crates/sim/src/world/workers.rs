@@ -1,7 +1,7 @@
-//! Runs the workers of the simulated nodes, and handles their results and output.
+//! Schedules and runs the nodes' workers, and handles their results and output.
 //!
-//! `process_run` is the number of the process for which something was scheduled. If this process
-//! has ended since, nothing happens.
+//! `process_run` identifies the process for which an event was scheduled. If that process has since
+//! exited, the event is ignored.
 
 use raft_core::{NodeId, RoleName, Status, StopReason, Time};
 
@@ -15,7 +15,7 @@ use crate::report::Failure;
 use crate::rng::Rng;
 
 impl World {
-    /// Runs a worker, as scheduled.
+    /// Runs a scheduled worker.
     pub(super) fn run_worker(
         &mut self,
         id: NodeId,
@@ -43,8 +43,8 @@ impl World {
         let duration_us =
             node.timing.duration_us(worker, node.slow_until > self.now, slow_reads_us);
         let clock_time = node.clock.shows(self.now);
-        // If the disk may reject this operation, the run takes no simulated time. So its error is
-        // handled before the cause of the error ends.
+        // If the disk may fail this operation, the run takes no simulated time, so that the error
+        // is handled while the fault that caused it is still active.
         let result = if duration_us == 0 || node.disks.may_fail() {
             process.run(worker, clock_time)
         } else {
@@ -60,7 +60,7 @@ impl World {
         self.handle_result(id, result, worker == Worker::Raft)
     }
 
-    /// A worker's run ends, and the other workers get its results.
+    /// Completes a worker's run, making its results visible to the other workers.
     pub(super) fn finish_worker(
         &mut self,
         id: NodeId,
@@ -104,7 +104,7 @@ impl World {
         self.record_observations(id, unreported_syncs.unwrap_or_default())
     }
 
-    /// Lets a node's log store do its idle work, in a pause between writes.
+    /// Lets a node's log store do its idle work between writes.
     pub(super) fn idle(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process_run == process_run)
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Handles the output of a process: frames, answers, failures.
+    /// Handles a process's output: frames, responses and failures.
     pub(super) fn handle_output(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let clock_time = node.clock.shows(self.now);
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// A disk rejected an operation that can be retried.
+    /// Handles a retryable disk error.
     fn handle_retryable(&mut self, id: NodeId, failure: &str) -> Result<(), Failure> {
         self.note_of(id, "rejected", failure);
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
@@ -285,7 +285,7 @@ impl World {
         }
     }
 
-    /// A deadline of the core has passed, so its worker has to run.
+    /// Schedules the Raft worker because one of the core's timers has expired.
     pub(super) fn wake(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process_run == process_run)
             && node.wakeup_at <= self.now
@@ -352,8 +352,7 @@ impl World {
     }
 }
 
-/// Whether a leader has begun to replace members while earlier entries of its log are not
-/// committed.
+/// Whether a leader has begun replacing members while earlier entries are uncommitted.
 fn begins_replacement(status: &Status) -> bool {
     let Status { membership, membership_index, .. } = status;
     status.role == RoleName::Leader
@@ -373,29 +372,27 @@ fn worker_name(worker: Worker) -> &'static str {
     }
 }
 
-// How long the workers of a node take. Each run starts a little later than it could, so that
-// no code can rely on which of two runs comes first.
-
-/// Draws the delays and durations of a node's workers.
+// Draws the delays and durations of a node's workers. Every run starts after a small random delay,
+// so that no code can rely on which of two runs comes first.
 #[derive(Debug)]
 pub struct WorkerTiming {
     rng: Rng,
-    /// The longest time for a sync of the disk, in microseconds.
+    /// The maximum fsync latency, in microseconds.
     sync_us: u64,
 }
 
 impl WorkerTiming {
-    /// The timing of a node. A sync of its disk takes up to `sync_us`.
+    /// Creates the timing of a node whose fsyncs take up to `sync_us`.
     pub fn new(rng: Rng, sync_us: u64) -> WorkerTiming {
         WorkerTiming { rng, sync_us }
     }
 
-    /// The delay until a worker that has work runs, in microseconds.
+    /// The scheduling delay of a worker that has work, in microseconds.
     pub fn delay_us(&mut self, worker: Worker, slow_disk: bool) -> u64 {
         match worker {
             Worker::Raft => self.rng.between(2, 60),
-            // A sync may delay the run, or last while it runs: `duration_us` draws that
-            // independently. Here half of the runs have no such delay.
+            // An fsync may delay the start of a run or prolong it; `duration_us` draws the latter
+            // independently. Half of the runs start without that delay.
             Worker::Log if self.rng.one_in(2) => self.rng.between(2, 60),
             Worker::Log if slow_disk => self.rng.between(20_000, 700_000),
             Worker::Log => self.rng.between(50, self.sync_us),
@@ -406,9 +403,8 @@ impl WorkerTiming {
         }
     }
 
-    /// How long a run lasts after it has started, in microseconds. Until it ends the other workers
-    /// do not get its results. If the disk's reads are slow for another `slow_reads_us`, a read
-    /// ends after that.
+    /// How long a run takes, in microseconds. The other workers do not see its results until it
+    /// completes. If disk reads stay slow for another `slow_reads_us`, a read completes after that.
     pub fn duration_us(&mut self, worker: Worker, slow_disk: bool, slow_reads_us: u64) -> u64 {
         match worker {
             Worker::Raft | Worker::Apply => 0,
@@ -423,7 +419,7 @@ impl WorkerTiming {
         }
     }
 
-    /// The pause between writes after which the log store does its idle work, in microseconds.
+    /// The idle time after a write before the log store does its idle work, in microseconds.
     pub fn idle_us(&mut self) -> u64 {
         self.rng.between(500, 30_000)
     }
