@@ -27,7 +27,7 @@ use tonic::{Response, Status};
 use tower_service::Service;
 
 /// The timeout for establishing a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum response size in bytes, enough for one page of a read of all keys.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -81,9 +81,9 @@ impl Connection {
     pub async fn put(
         &mut self,
         request: PutRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<PutResponse, Status> {
-        with_limit(limit, self.kv.put(request)).await
+        with_timeout(timeout, self.kv.put(request)).await
     }
 
     /// Runs a transaction.
@@ -94,9 +94,9 @@ impl Connection {
     pub async fn txn(
         &mut self,
         request: TxnRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<TxnResponse, Status> {
-        with_limit(limit, self.kv.txn(request)).await
+        with_timeout(timeout, self.kv.txn(request)).await
     }
 
     /// Deletes keys.
@@ -107,9 +107,9 @@ impl Connection {
     pub async fn delete_range(
         &mut self,
         request: DeleteRangeRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<DeleteRangeResponse, Status> {
-        with_limit(limit, self.kv.delete_range(request)).await
+        with_timeout(timeout, self.kv.delete_range(request)).await
     }
 
     /// Reads keys.
@@ -120,9 +120,9 @@ impl Connection {
     pub async fn range(
         &mut self,
         request: RangeRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<RangeResponse, Status> {
-        with_limit(limit, self.kv.range(request)).await
+        with_timeout(timeout, self.kv.range(request)).await
     }
 
     /// Compacts the history below `revision`, and waits until it is physically removed.
@@ -130,9 +130,9 @@ impl Connection {
     /// # Errors
     ///
     /// See [`put`](Self::put).
-    pub async fn compact(&mut self, revision: i64, limit: Duration) -> Result<(), Status> {
+    pub async fn compact(&mut self, revision: i64, timeout: Duration) -> Result<(), Status> {
         let request = CompactionRequest { revision, physical: true };
-        with_limit(limit, self.kv.compact(request)).await.map(|_| ())
+        with_timeout(timeout, self.kv.compact(request)).await.map(|_| ())
     }
 
     /// Defragments the node's store.
@@ -140,8 +140,8 @@ impl Connection {
     /// # Errors
     ///
     /// The node's error, or `DeadlineExceeded` after `timeout`. A timeout does not stop the node.
-    pub async fn defragment(&mut self, limit: Duration) -> Result<(), Status> {
-        with_limit(limit, self.maintenance.defragment(DefragmentRequest {})).await.map(|_| ())
+    pub async fn defragment(&mut self, timeout: Duration) -> Result<(), Status> {
+        with_timeout(timeout, self.maintenance.defragment(DefragmentRequest {})).await.map(|_| ())
     }
 
     /// The status of the node.
@@ -149,8 +149,8 @@ impl Connection {
     /// # Errors
     ///
     /// The node's error, or `DeadlineExceeded` after `timeout`.
-    pub async fn status(&mut self, limit: Duration) -> Result<StatusResponse, Status> {
-        with_limit(limit, self.maintenance.status(StatusRequest {})).await
+    pub async fn status(&mut self, timeout: Duration) -> Result<StatusResponse, Status> {
+        with_timeout(timeout, self.maintenance.status(StatusRequest {})).await
     }
 
     /// Lists the cluster's members with a linearizable read.
@@ -158,9 +158,9 @@ impl Connection {
     /// # Errors
     ///
     /// The node's error, or `DeadlineExceeded` after `timeout`.
-    pub async fn members(&mut self, limit: Duration) -> Result<Vec<Member>, Status> {
+    pub async fn members(&mut self, timeout: Duration) -> Result<Vec<Member>, Status> {
         let request = MemberListRequest { linearizable: true };
-        Ok(with_limit(limit, self.cluster.member_list(request)).await?.members)
+        Ok(with_timeout(timeout, self.cluster.member_list(request)).await?.members)
     }
 
     /// Adds a member and returns its id.
@@ -172,10 +172,10 @@ impl Connection {
         &mut self,
         peer_url: &str,
         is_learner: bool,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<u64, Status> {
         let request = MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner };
-        let added = with_limit(limit, self.cluster.member_add(request)).await?.member;
+        let added = with_timeout(timeout, self.cluster.member_add(request)).await?.member;
         added.map(|member| member.id).ok_or_else(|| Status::internal("no member was added"))
     }
 
@@ -184,8 +184,10 @@ impl Connection {
     /// # Errors
     ///
     /// See [`put`](Self::put).
-    pub async fn remove_member(&mut self, id: u64, limit: Duration) -> Result<(), Status> {
-        with_limit(limit, self.cluster.member_remove(MemberRemoveRequest { id })).await.map(drop)
+    pub async fn remove_member(&mut self, id: u64, timeout: Duration) -> Result<(), Status> {
+        with_timeout(timeout, self.cluster.member_remove(MemberRemoveRequest { id }))
+            .await
+            .map(drop)
     }
 
     /// Promotes a learner to a voter.
@@ -193,8 +195,10 @@ impl Connection {
     /// # Errors
     ///
     /// See [`put`](Self::put).
-    pub async fn promote_member(&mut self, id: u64, limit: Duration) -> Result<(), Status> {
-        with_limit(limit, self.cluster.member_promote(MemberPromoteRequest { id })).await.map(drop)
+    pub async fn promote_member(&mut self, id: u64, timeout: Duration) -> Result<(), Status> {
+        with_timeout(timeout, self.cluster.member_promote(MemberPromoteRequest { id }))
+            .await
+            .map(drop)
     }
 
     /// Transfers leadership. This must be called on the leader.
@@ -202,9 +206,9 @@ impl Connection {
     /// # Errors
     ///
     /// See [`put`](Self::put).
-    pub async fn move_leader(&mut self, target_id: u64, limit: Duration) -> Result<(), Status> {
+    pub async fn move_leader(&mut self, target_id: u64, timeout: Duration) -> Result<(), Status> {
         let request = MoveLeaderRequest { target_id };
-        with_limit(limit, self.maintenance.move_leader(request)).await.map(drop)
+        with_timeout(timeout, self.maintenance.move_leader(request)).await.map(drop)
     }
 
     /// Lists the active alarms as pairs of member id and alarm type.
@@ -212,9 +216,10 @@ impl Connection {
     /// # Errors
     ///
     /// The node's error, or `DeadlineExceeded` after `timeout`.
-    pub async fn alarms(&mut self, limit: Duration) -> Result<Vec<(u64, i32)>, Status> {
-        let answer = with_limit(limit, self.maintenance.alarm(AlarmRequest::default())).await?;
-        Ok(answer.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect())
+    pub async fn alarms(&mut self, timeout: Duration) -> Result<Vec<(u64, i32)>, Status> {
+        let response =
+            with_timeout(timeout, self.maintenance.alarm(AlarmRequest::default())).await?;
+        Ok(response.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect())
     }
 
     /// Clears an alarm.
@@ -225,11 +230,11 @@ impl Connection {
     pub async fn disarm(
         &mut self,
         (member_id, alarm): (u64, i32),
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(), Status> {
         let action = AlarmAction::Deactivate.into();
         let request = AlarmRequest { action, member_id, alarm };
-        with_limit(limit, self.maintenance.alarm(request)).await.map(drop)
+        with_timeout(timeout, self.maintenance.alarm(request)).await.map(drop)
     }
 
     /// The hash of the node's store at a revision.
@@ -240,9 +245,9 @@ impl Connection {
     pub async fn hash_kv(
         &mut self,
         revision: i64,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<HashKvResponse, Status> {
-        with_limit(limit, self.maintenance.hash_kv(HashKvRequest { revision })).await
+        with_timeout(timeout, self.maintenance.hash_kv(HashKvRequest { revision })).await
     }
 }
 
@@ -252,20 +257,21 @@ impl Connection {
 ///
 /// If the node is unreachable, times out, or returns a status other than 200, which the error
 /// message includes.
-pub async fn http_get(endpoint: &str, path: &str, limit: Duration) -> io::Result<String> {
+pub async fn http_get(endpoint: &str, path: &str, timeout: Duration) -> io::Result<String> {
     let fetch = async {
         let mut stream = TcpStream::connect(endpoint).await?;
         let request = format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
     };
-    let late = || io::Error::new(ErrorKind::TimedOut, format!("no response within {limit:?}"));
-    let answer: io::Result<String> =
-        tokio::time::timeout(limit, fetch).await.map_err(|_| late())?;
-    let answer = answer?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+    let timed_out =
+        || io::Error::new(ErrorKind::TimedOut, format!("no response within {timeout:?}"));
+    let response: io::Result<String> =
+        tokio::time::timeout(timeout, fetch).await.map_err(|_| timed_out())?;
+    let response = response?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
     let status = head.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some("200") => Ok(body.to_owned()),
@@ -276,16 +282,16 @@ pub async fn http_get(endpoint: &str, path: &str, limit: Duration) -> io::Result
 fn parse_endpoint(endpoint: &str) -> Endpoint {
     Endpoint::from_shared(format!("http://{endpoint}"))
         .unwrap_or_else(|error| panic!("{endpoint} is not host:port: {error}"))
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
 }
 
-async fn with_limit<T>(
-    limit: Duration,
+async fn with_timeout<T>(
+    timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(answer) => answer.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded(format!("no response within {limit:?}"))),
+    match tokio::time::timeout(timeout, call).await {
+        Ok(response) => response.map(Response::into_inner),
+        Err(_) => Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))),
     }
 }
 

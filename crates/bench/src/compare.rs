@@ -13,18 +13,18 @@ use std::{fmt, fs};
 use tempfile::TempDir;
 use thiserror::Error;
 
-use crate::load::{self, Client, Limit, LoadError, Measure, Operation, Order, Plan};
+use crate::load::{self, Client, Limit, LoadError, Measurement, Operation, Order, Plan};
 use crate::process::{Cluster, Options, ProcessError};
 
 /// The timeout for starting a cluster and for stopping a node.
-const START_STOP_LIMIT: Duration = Duration::from_secs(60);
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `statfs(2)` file system type of tmpfs.
 const TMPFS: i64 = 0x0102_1994;
 
 /// One of the servers to compare.
 #[derive(Clone, Debug)]
-pub struct Program {
+pub struct Server {
     /// Its name in the table.
     pub name: &'static str,
     /// The path of its binary.
@@ -35,9 +35,9 @@ pub struct Program {
 #[derive(Clone, Debug)]
 pub struct Comparison {
     /// The server that must meet the bounds.
-    pub balsa: Program,
+    pub balsa: Server,
     /// The baseline.
-    pub etcd: Program,
+    pub etcd: Server,
     /// The path of etcd's `benchmark` tool, if its loads should be run too.
     pub benchmark: Option<PathBuf>,
     /// The number of nodes per cluster.
@@ -54,16 +54,16 @@ pub struct Comparison {
 #[derive(Debug, Error)]
 pub enum CompareError {
     /// A server's version cannot be determined.
-    #[error("{program} --version failed: {reason}; is it a server binary?")]
+    #[error("{server} --version failed: {reason}; is it a server binary?")]
     NoVersion {
         /// The binary's path.
-        program: String,
+        server: String,
         /// What went wrong.
         reason: String,
     },
     /// The data directory is on tmpfs.
     #[error("{0} is on tmpfs, where fsync is free; use --data-dir to choose a directory on a disk")]
-    InMemory(String),
+    OnTmpfs(String),
     /// A data directory cannot be created.
     #[error("cannot create a directory in {directory}: {reason}; choose another with --data-dir")]
     NoDirectory {
@@ -98,12 +98,12 @@ pub async fn run(
     ]);
     let runs = usize::from(*rounds) * 4;
     let order = [(0, balsa), (1, etcd), (1, etcd), (0, balsa)];
-    for (run_number, (column, program)) in order.into_iter().cycle().take(runs).enumerate() {
-        progress(&format!("run {} of {runs}: {}", run_number + 1, program.name));
-        for (phase, measure) in run_once(comparison, program).await? {
-            let (calls, errors) = (measure.throughput(), measure.errors);
+    for (run_number, (column, server)) in order.into_iter().cycle().take(runs).enumerate() {
+        progress(&format!("run {} of {runs}: {}", run_number + 1, server.name));
+        for (phase, measurement) in run_once(comparison, server).await? {
+            let (calls, errors) = (measurement.throughput(), measurement.errors);
             progress(&format!("  {}: {calls:.0} calls/s, {errors} errors", phase.name));
-            table.add(phase, column, &measure);
+            table.add(phase, column, &measurement);
         }
     }
     Ok(table)
@@ -112,63 +112,65 @@ pub async fn run(
 /// Runs every load on a fresh cluster.
 async fn run_once(
     comparison: &Comparison,
-    program: &Program,
-) -> Result<Vec<(&'static Phase, Measure)>, CompareError> {
+    server: &Server,
+) -> Result<Vec<(&'static Phase, Measurement)>, CompareError> {
     let directory =
         TempDir::with_prefix_in("kvbench-", &comparison.directory).map_err(|error| {
             let directory = comparison.directory.display().to_string();
             CompareError::NoDirectory { directory, reason: error.to_string() }
         })?;
     let mut cluster = Cluster::new(&Options {
-        program: program.path.clone(),
+        program: server.path.clone(),
         nodes: comparison.nodes,
         directory: directory.path().to_owned(),
         args: vec![],
         env: vec![],
     });
     cluster.start()?;
-    cluster.ready(START_STOP_LIMIT).await?;
+    cluster.ready(START_STOP_TIMEOUT).await?;
     let pids = cluster.pids();
     load::run(&fill(cluster.endpoints())).await?;
-    let mut measures = Vec::new();
+    let mut measurements = Vec::new();
     for phase in PHASES {
         let endpoints = match phase.on_leader {
-            true => vec![cluster.endpoints().swap_remove(cluster.leader(START_STOP_LIMIT).await?)],
+            true => {
+                vec![cluster.endpoints().swap_remove(cluster.leader(START_STOP_TIMEOUT).await?)]
+            }
             false => cluster.endpoints(),
         };
         let plan = Plan { pids: pids.clone(), ..phase.plan(endpoints, comparison.duration) };
-        measures.push((phase, load::run(&plan).await?));
+        measurements.push((phase, load::run(&plan).await?));
     }
     if let Some(benchmark) = &comparison.benchmark {
         for phase in BENCHMARK_PHASES {
             let plan = phase.plan(cluster.endpoints(), comparison.duration);
             let plan = Plan { pids: pids.clone(), ..plan };
             let log = directory.path().join(phase.name);
-            measures.push((phase, load::run_benchmark(benchmark, &plan, log)?));
+            measurements.push((phase, load::run_benchmark(benchmark, &plan, log)?));
         }
     }
     for node in 0..cluster.size() {
-        cluster.process(node).stop(START_STOP_LIMIT)?;
+        cluster.process(node).stop(START_STOP_TIMEOUT)?;
     }
-    Ok(measures)
+    Ok(measurements)
 }
 
 /// A server's version: the last word of the `--version` line that starts with the server's name.
 /// Other lines may show other versions.
-fn version(program: &Program) -> Result<String, CompareError> {
+fn version(server: &Server) -> Result<String, CompareError> {
     let failed = |reason: String| CompareError::NoVersion {
-        program: program.path.display().to_string(),
+        server: server.path.display().to_string(),
         reason,
     };
-    let output = Command::new(&program.path).arg("--version").output();
+    let output = Command::new(&server.path).arg("--version").output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         return Err(failed(output.status.to_string()));
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    let line = text.lines().find(|line| line.starts_with(program.name));
+    let line = text.lines().find(|line| line.starts_with(server.name));
     let word = line.and_then(|line| line.split_whitespace().last());
-    word.map(str::to_owned).ok_or_else(|| failed(format!("no line begins with {}", program.name)))
+    word.map(str::to_owned).ok_or_else(|| failed(format!("no line begins with {}", server.name)))
 }
 
 fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
@@ -176,7 +178,7 @@ fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
     let no_dir = |reason: String| CompareError::NoDirectory { directory: name(), reason };
     fs::create_dir_all(directory).map_err(|error| no_dir(error.to_string()))?;
     let file_system = rustix::fs::statfs(directory).map_err(|errno| no_dir(errno.to_string()))?;
-    if file_system.f_type == TMPFS { Err(CompareError::InMemory(name())) } else { Ok(()) }
+    if file_system.f_type == TMPFS { Err(CompareError::OnTmpfs(name())) } else { Ok(()) }
 }
 
 /// The number of keys.
@@ -202,7 +204,7 @@ struct Phase {
 
 /// A measured metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Quantity {
+enum Metric {
     /// Successful calls per second.
     Throughput,
     /// The p50 latency in milliseconds.
@@ -217,7 +219,7 @@ enum Quantity {
 #[derive(Clone, Copy, Debug)]
 struct Bound {
     /// The metric.
-    pub quantity: Quantity,
+    pub metric: Metric,
     /// The limit for the ratio.
     pub limit: RatioLimit,
 }
@@ -242,8 +244,8 @@ const PHASES: &[Phase] = &[
         client: Client::Go,
         clients: MANY_CLIENTS,
         bounds: &[
-            Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.6) },
-            Bound { quantity: Quantity::Cpu, limit: RatioLimit::AtMost(0.45) },
+            Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.6) },
+            Bound { metric: Metric::Cpu, limit: RatioLimit::AtMost(0.45) },
         ],
     },
     Phase {
@@ -252,7 +254,7 @@ const PHASES: &[Phase] = &[
         operation: Operation::Put,
         client: Client::Go,
         clients: 1,
-        bounds: &[Bound { quantity: Quantity::P50, limit: RatioLimit::AtMost(0.7) }],
+        bounds: &[Bound { metric: Metric::P50, limit: RatioLimit::AtMost(0.7) }],
     },
     Phase {
         name: "linearizable get, 200 Go clients",
@@ -261,8 +263,8 @@ const PHASES: &[Phase] = &[
         client: Client::Go,
         clients: MANY_CLIENTS,
         bounds: &[
-            Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.4) },
-            Bound { quantity: Quantity::Cpu, limit: RatioLimit::AtMost(0.55) },
+            Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.4) },
+            Bound { metric: Metric::Cpu, limit: RatioLimit::AtMost(0.55) },
         ],
     },
     Phase {
@@ -272,8 +274,8 @@ const PHASES: &[Phase] = &[
         client: Client::Go,
         clients: MANY_CLIENTS,
         bounds: &[
-            Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.45) },
-            Bound { quantity: Quantity::Cpu, limit: RatioLimit::AtMost(0.42) },
+            Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.45) },
+            Bound { metric: Metric::Cpu, limit: RatioLimit::AtMost(0.42) },
         ],
     },
     Phase {
@@ -282,7 +284,7 @@ const PHASES: &[Phase] = &[
         operation: Operation::Put,
         client: Client::Rust,
         clients: MANY_CLIENTS,
-        bounds: &[Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.0) }],
+        bounds: &[Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.0) }],
     },
     Phase {
         name: "linearizable get, 200 Rust clients",
@@ -290,7 +292,7 @@ const PHASES: &[Phase] = &[
         operation: Operation::Get { serializable: false },
         client: Client::Rust,
         clients: MANY_CLIENTS,
-        bounds: &[Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.0) }],
+        bounds: &[Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.0) }],
     },
     Phase {
         name: "serializable get, 200 Rust clients",
@@ -298,7 +300,7 @@ const PHASES: &[Phase] = &[
         operation: Operation::Get { serializable: true },
         client: Client::Rust,
         clients: MANY_CLIENTS,
-        bounds: &[Bound { quantity: Quantity::Throughput, limit: RatioLimit::AtLeast(1.0) }],
+        bounds: &[Bound { metric: Metric::Throughput, limit: RatioLimit::AtLeast(1.0) }],
     },
 ];
 
@@ -331,8 +333,7 @@ const BENCHMARK_PHASES: &[Phase] = &[
 ];
 
 /// All metrics, in table order.
-const QUANTITIES: [Quantity; 4] =
-    [Quantity::Throughput, Quantity::P50, Quantity::P99, Quantity::Cpu];
+const METRICS: [Metric; 4] = [Metric::Throughput, Metric::P50, Metric::P99, Metric::Cpu];
 
 impl Phase {
     /// The plan for these endpoints, without any processes to measure.
@@ -361,7 +362,7 @@ fn fill(endpoints: Vec<String>) -> Plan {
     Plan { limit: Limit::Calls(KEYS), order: Order::Sequential, ..plan }
 }
 
-impl Quantity {
+impl Metric {
     /// Its name in the table, with its unit.
     pub fn name(self) -> &'static str {
         match self {
@@ -373,12 +374,12 @@ impl Quantity {
     }
 
     /// Extracts the metric from a measurement.
-    pub fn of(self, measure: &Measure) -> f64 {
+    pub fn of(self, measurement: &Measurement) -> f64 {
         match self {
-            Self::Throughput => measure.throughput(),
-            Self::P50 => measure.latency_ms(0.5),
-            Self::P99 => measure.latency_ms(0.99),
-            Self::Cpu => measure.cpu_micros(),
+            Self::Throughput => measurement.throughput(),
+            Self::P50 => measurement.latency_ms(0.5),
+            Self::P99 => measurement.latency_ms(0.99),
+            Self::Cpu => measurement.cpu_micros(),
         }
     }
 }
@@ -388,16 +389,16 @@ impl RatioLimit {
     pub fn allows(self, ratio: f64) -> bool {
         ratio.is_finite()
             && match self {
-                Self::AtLeast(least) => ratio >= least,
-                Self::AtMost(most) => ratio <= most,
+                Self::AtLeast(min) => ratio >= min,
+                Self::AtMost(max) => ratio <= max,
             }
     }
 
     /// The limit as text.
     pub fn text(self) -> String {
         match self {
-            Self::AtLeast(least) => format!(">= {least:.2}"),
-            Self::AtMost(most) => format!("<= {most:.2}"),
+            Self::AtLeast(min) => format!(">= {min:.2}"),
+            Self::AtMost(max) => format!("<= {max:.2}"),
         }
     }
 }
@@ -406,7 +407,7 @@ impl RatioLimit {
 /// description of the machine.
 #[derive(Debug)]
 pub struct Table {
-    programs: [String; 2],
+    servers: [String; 2],
     sections: Vec<Section>,
 }
 
@@ -414,23 +415,23 @@ pub struct Table {
 #[derive(Debug)]
 struct Section {
     phase: &'static Phase,
-    sums: [Measure; 2],
+    sums: [Measurement; 2],
 }
 
 impl Table {
     /// An empty table for two servers.
-    fn new(programs: [String; 2]) -> Self {
-        Self { programs, sections: Vec::new() }
+    fn new(servers: [String; 2]) -> Self {
+        Self { servers, sections: Vec::new() }
     }
 
     /// Adds the result of one run to column 0 or 1.
-    fn add(&mut self, phase: &'static Phase, column: usize, measure: &Measure) {
+    fn add(&mut self, phase: &'static Phase, column: usize, measurement: &Measurement) {
         let known = self.sections.iter().position(|section| section.phase.name == phase.name);
         let at = known.unwrap_or_else(|| {
-            self.sections.push(Section { phase, sums: [Measure::new(), Measure::new()] });
+            self.sections.push(Section { phase, sums: [Measurement::new(), Measurement::new()] });
             self.sections.len() - 1
         });
-        self.sections[at].sums[column].add_sequential(measure);
+        self.sections[at].sums[column].add_sequential(measurement);
     }
 
     /// The number of missed bounds. A phase with failed calls counts as one.
@@ -441,8 +442,8 @@ impl Table {
 
 impl Section {
     fn failures(&self) -> usize {
-        let is_missed = |quantity: &&Quantity| self.meets_bound(**quantity) == Some(false);
-        QUANTITIES.iter().filter(is_missed).count() + usize::from(self.has_errors())
+        let is_missed = |metric: &&Metric| self.meets_bound(**metric) == Some(false);
+        METRICS.iter().filter(is_missed).count() + usize::from(self.has_errors())
     }
 
     fn has_errors(&self) -> bool {
@@ -450,21 +451,21 @@ impl Section {
     }
 
     /// The ratio of the first server's value to the second's.
-    fn ratio(&self, quantity: Quantity) -> f64 {
-        let [first, second] = self.sums.each_ref().map(|sum| quantity.of(sum));
+    fn ratio(&self, metric: Metric) -> f64 {
+        let [first, second] = self.sums.each_ref().map(|sum| metric.of(sum));
         first / second
     }
 
     /// Whether the metric's bound is met, if it has one.
-    fn meets_bound(&self, quantity: Quantity) -> Option<bool> {
-        let bound = self.phase.bounds.iter().find(|bound| bound.quantity == quantity)?;
-        Some(bound.limit.allows(self.ratio(quantity)))
+    fn meets_bound(&self, metric: Metric) -> Option<bool> {
+        let bound = self.phase.bounds.iter().find(|bound| bound.metric == metric)?;
+        Some(bound.limit.allows(self.ratio(metric)))
     }
 
-    fn verdict(&self, quantity: Quantity) -> String {
-        let bound = self.phase.bounds.iter().find(|bound| bound.quantity == quantity);
+    fn verdict(&self, metric: Metric) -> String {
+        let bound = self.phase.bounds.iter().find(|bound| bound.metric == metric);
         bound.map_or(String::new(), |bound| {
-            let is_met = bound.limit.allows(self.ratio(quantity));
+            let is_met = bound.limit.allows(self.ratio(metric));
             format!("{} {}", bound.limit.text(), if is_met { "ok" } else { "MISSED" })
         })
     }
@@ -472,24 +473,24 @@ impl Section {
 
 impl fmt::Display for Table {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [first, second] = &self.programs;
+        let [first, second] = &self.servers;
         writeln!(formatter, "{}", machine())?;
         writeln!(formatter, "{:<32} {first:>14} {second:>14} {:>7}  bound", "", "ratio")?;
         for section in &self.sections {
             writeln!(formatter, "{}", section.phase.name)?;
-            for quantity in QUANTITIES {
-                let [first, second] = section.sums.each_ref().map(|sum| quantity.of(sum));
+            for metric in METRICS {
+                let [first, second] = section.sums.each_ref().map(|sum| metric.of(sum));
                 let line = format!(
                     "  {:<30} {first:>14.2} {second:>14.2} {:>7.2}  {}",
-                    quantity.name(),
-                    section.ratio(quantity),
-                    section.verdict(quantity),
+                    metric.name(),
+                    section.ratio(metric),
+                    section.verdict(metric),
                 );
                 writeln!(formatter, "{}", line.trim_end())?;
             }
-            for (program, sum) in self.programs.iter().zip(&section.sums) {
+            for (server, sum) in self.servers.iter().zip(&section.sums) {
                 if let Some(error) = &sum.first_error {
-                    writeln!(formatter, "  {program}: {} calls FAILED: {error}", sum.errors)?;
+                    writeln!(formatter, "  {server}: {} calls FAILED: {error}", sum.errors)?;
                 }
             }
         }
@@ -514,10 +515,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_without_a_version_is_named_in_the_error() {
+    fn a_binary_without_a_version_is_named_in_the_error() {
         let error = |path: &str| {
-            let program = Program { name: "Balsa", path: path.into() };
-            version(&program).expect_err("the program has no version").to_string()
+            let server = Server { name: "Balsa", path: path.into() };
+            version(&server).expect_err("the program has no version").to_string()
         };
         assert!(error("/nowhere/balsa").starts_with("/nowhere/balsa --version failed"));
         assert!(error("/bin/false").contains("exit status: 1"));
@@ -525,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_in_memory_is_rejected() {
+    fn tmpfs_is_rejected() {
         let error = check_is_on_disk(Path::new("/dev/shm")).expect_err("/dev/shm is a tmpfs");
         assert!(error.to_string().contains("--data-dir"), "{error}");
         let directory = tempfile::tempdir_in(".").expect("create temp dir");
@@ -551,12 +552,12 @@ mod tests {
         assert!(!RatioLimit::AtLeast(0.6).allows(f64::INFINITY));
     }
 
-    fn measure(calls: u64, micros: u64, cpu_millis: u64) -> Measure {
-        let mut measure = Measure::new();
-        (0..calls).for_each(|_| measure.add_success(Duration::from_micros(micros)));
-        measure.elapsed = Duration::from_secs(1);
-        measure.cpu = Duration::from_millis(cpu_millis);
-        measure
+    fn measurement(calls: u64, micros: u64, cpu_millis: u64) -> Measurement {
+        let mut measurement = Measurement::new();
+        (0..calls).for_each(|_| measurement.add_success(Duration::from_micros(micros)));
+        measurement.elapsed = Duration::from_secs(1);
+        measurement.cpu = Duration::from_millis(cpu_millis);
+        measurement
     }
 
     fn table() -> Table {
@@ -566,10 +567,10 @@ mod tests {
     #[test]
     fn ratios_are_of_the_sums_of_all_runs() {
         let mut table = table();
-        table.add(&PHASES[0], 0, &measure(200, 500, 10));
-        table.add(&PHASES[0], 1, &measure(100, 1000, 20));
+        table.add(&PHASES[0], 0, &measurement(200, 500, 10));
+        table.add(&PHASES[0], 1, &measurement(100, 1000, 20));
         assert_eq!(table.failures(), 0, "{table}");
-        table.add(&PHASES[0], 0, &measure(0, 0, 0));
+        table.add(&PHASES[0], 0, &measurement(0, 0, 0));
         let text = table.to_string();
         assert_eq!(table.failures(), 1, "100 calls a second are no more than etcd's: {text}");
         assert!(text.contains(">= 1.60 MISSED") && text.contains("<= 0.45 ok"), "{text}");
@@ -579,10 +580,10 @@ mod tests {
     #[test]
     fn failed_calls_count_as_a_missed_bound() {
         let mut table = table();
-        let mut failed = measure(200, 500, 10);
+        let mut failed = measurement(200, 500, 10);
         failed.add_failure(|| "too many requests".into());
         table.add(&PHASES[0], 0, &failed);
-        table.add(&PHASES[0], 1, &measure(100, 1000, 20));
+        table.add(&PHASES[0], 1, &measurement(100, 1000, 20));
         assert_eq!(table.failures(), 1);
         let text = table.to_string();
         assert!(text.contains("Balsa 1: 1 calls FAILED: too many requests"), "{text}");
@@ -591,7 +592,7 @@ mod tests {
     #[test]
     fn a_missing_measurement_meets_no_bound() {
         let mut table = table();
-        table.add(&PHASES[0], 0, &measure(10, 10, 1));
+        table.add(&PHASES[0], 0, &measurement(10, 10, 1));
         assert_eq!(table.failures(), 2, "there is nothing to compare with: {table}");
     }
 }

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bench::compare::{self, Comparison, Program};
-use bench::load::{self, Client, Limit, LoadError, Measure, Operation, Order, Plan};
+use bench::compare::{self, Comparison, Server};
+use bench::load::{self, Client, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
 
@@ -185,8 +185,8 @@ impl LoadArgs {
 impl CompareArgs {
     fn comparison(self) -> Comparison {
         Comparison {
-            balsa: Program { name: "Balsa", path: self.balsa },
-            etcd: Program { name: "etcd", path: self.etcd },
+            balsa: Server { name: "Balsa", path: self.balsa },
+            etcd: Server { name: "etcd", path: self.etcd },
             benchmark: self.benchmark,
             nodes: self.nodes.into(),
             rounds: self.rounds,
@@ -211,9 +211,9 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn report(outcome: Result<Measure, LoadError>) -> ExitCode {
+fn report(outcome: Result<Measurement, LoadError>) -> ExitCode {
     match outcome {
-        Ok(measure) => finish(&measure.to_string(), measure.errors == 0),
+        Ok(measurement) => finish(&measurement.to_string(), measurement.errors == 0),
         Err(error) => fail(&error.to_string()),
     }
 }

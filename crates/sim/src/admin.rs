@@ -28,7 +28,7 @@ impl fmt::Display for AdminRequest {
 
 /// The response to an [`AdminRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminAnswer {
+pub struct AdminResponse {
     /// The request.
     pub request: AdminRequest,
     /// The node's term when the request was submitted.
@@ -37,9 +37,9 @@ pub struct AdminAnswer {
     pub result: Result<Done<Reply>, RequestError>,
 }
 
-impl fmt::Display for AdminAnswer {
+impl fmt::Display for AdminResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let AdminAnswer { request, result, .. } = self;
+        let AdminResponse { request, result, .. } = self;
         match result {
             Ok(Done::Written { position, .. }) => write!(f, "{request}: written at {position}"),
             Ok(Done::Readable(index)) => write!(f, "{request}: readable at {index}"),

@@ -94,7 +94,8 @@ impl BenchArgs {
             let speed = measure(self.seeds, &options)?;
             writeln!(
                 out,
-                "{name:<28} {:>6.0} simulated s per CPU s, {:.0} ops per simulated s, {:.0} acknowledged",
+                "{name:<28} {:>6.0} simulated s per CPU s, {:.0} ops per simulated s, \
+                 {:.0} acknowledged",
                 speed.seconds_per_second(),
                 speed.operations_per_second(),
                 speed.acknowledged_per_second()

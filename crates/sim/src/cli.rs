@@ -17,7 +17,7 @@ use crate::mutation::search::SearchOptions;
 use crate::mutation::{self, Mutation};
 use crate::options::{LONG_CHAOS, Options, format_numbers, parse_numbers};
 use crate::report::Report;
-use crate::runner::{self, Seeds, Summary, Unseen};
+use crate::runner::{self, CoverageGap, Seeds, Summary};
 use crate::shrink::shrink;
 use crate::trace::{Line, Trace};
 use crate::{explore, world};
@@ -166,7 +166,7 @@ impl Cli {
     ///
     /// If the output cannot be written.
     pub fn run(&self, out: &mut impl Write) -> io::Result<ExitCode> {
-        let good = match &self.command {
+        let passed = match &self.command {
             Command::Run(args) => args.run(out)?,
             Command::Replay(args) => args.run(out)?,
             Command::Shrink(args) => args.run(out)?,
@@ -182,7 +182,7 @@ impl Cli {
                 return Ok(ExitCode::from(2));
             }
         };
-        Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
@@ -238,7 +238,7 @@ impl RunArgs {
         });
         written?;
         print_summary(&summary, out)?;
-        Ok(summary.is_good())
+        Ok(summary.passed())
     }
 }
 
@@ -248,7 +248,7 @@ fn cores() -> usize {
 
 fn print_summary(summary: &Summary, out: &mut impl Write) -> io::Result<()> {
     write!(out, "{}", summary.counts)?;
-    for Unseen { first, last, counters } in &summary.unseen {
+    for CoverageGap { first, last, counters } in &summary.coverage_gaps {
         let names: Vec<&str> = counters.iter().map(|counter| counter.label()).collect();
         writeln!(
             out,
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_of_a_failure_make_the_same_options() {
+    fn replay_flags_round_trip() {
         for flags in [
             "",
             "--short",

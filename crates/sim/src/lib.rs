@@ -20,8 +20,8 @@
 //! | [`network`], [`faults`] | message delay and loss; the fault plan |
 //! | [`workload`], [`admin`] | client requests; operator requests |
 //! | [`checks`], [`linearizability`] | the safety invariants |
-//! | [`rng`], [`queue`], [`trace`], [`counts`] | seeded RNG, event queue, trace, coverage counters |
-//! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running seeds and reporting results |
+//! | [`rng`], [`queue`], [`trace`], [`counts`] | RNG, event queue, trace, coverage counters |
+//! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running and reporting seeds |
 //! | [`explore`] | a bounded model checker for the Raft core |
 //!
 //! A run has two phases. During the *chaos phase* faults are injected. During the *recovery phase*

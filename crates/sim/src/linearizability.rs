@@ -68,7 +68,7 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Display for NotLinearizable<K, V> {
         let ended = ended.unwrap_or(u64::MAX);
         write!(
             f,
-            "key {:?}: {action:?} from {began} to {ended} cannot have happened; the key was one of {:?}",
+            "key {:?}: {action:?} from {began} to {ended} is impossible; the value was one of {:?}",
             self.key, self.possible
         )
     }
@@ -113,7 +113,7 @@ struct Key<'a, K, V> {
     /// For each value, the reads that return it and have not completed.
     unread: BTreeMap<V, BTreeSet<usize>>,
     /// The indeterminate writes, by value.
-    unanswered_writes: BTreeMap<V, usize>,
+    indeterminate_writes: BTreeMap<V, usize>,
     /// An indeterminate delete has been invoked, and may take effect at any time.
     may_be_deleted: bool,
     states: BTreeSet<State<V>>,
@@ -126,7 +126,7 @@ fn check_key<K: Clone, V: Copy + Ord>(
         operations,
         open: BTreeSet::new(),
         unread: BTreeMap::new(),
-        unanswered_writes: BTreeMap::new(),
+        indeterminate_writes: BTreeMap::new(),
         may_be_deleted: false,
         states: BTreeSet::from([State { value: None, done: BTreeSet::new() }]),
     };
@@ -175,7 +175,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
                 return;
             }
             (Action::Write(Some(value)), None) => {
-                self.unanswered_writes.insert(value, number);
+                self.indeterminate_writes.insert(value, number);
             }
             _ => {}
         }
@@ -205,17 +205,17 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         self.states = ended;
         self.open.remove(&number);
         if let Action::Read(Some(value)) = self.operations[number].action {
-            self.note_read(number, value);
+            self.complete_read(number, value);
         }
         Ok(())
     }
 
     /// An indeterminate write can be forgotten after the last read of its value.
-    fn note_read(&mut self, number: usize, value: V) {
+    fn complete_read(&mut self, number: usize, value: V) {
         let Some(unread) = self.unread.get_mut(&value) else { return };
         unread.remove(&number);
         if unread.is_empty()
-            && let Some(write) = self.unanswered_writes.remove(&value)
+            && let Some(write) = self.indeterminate_writes.remove(&value)
         {
             self.open.remove(&write);
             let states = std::mem::take(&mut self.states);
@@ -319,7 +319,7 @@ mod tests {
         op(1, began, ended, Action::Read((value > 0).then_some(value)))
     }
 
-    fn is_good(history: &[Op]) -> bool {
+    fn is_linearizable(history: &[Op]) -> bool {
         check(history.to_vec()).is_ok()
     }
 
@@ -327,38 +327,51 @@ mod tests {
     fn concurrent_operations_may_take_effect_in_any_order() {
         let both = [put(1, 10, 1), put(2, 9, 2)];
         for last in [1, 2] {
-            assert!(is_good(&[both[0].clone(), both[1].clone(), get(11, 12, last)]));
+            assert!(is_linearizable(&[both[0].clone(), both[1].clone(), get(11, 12, last)]));
         }
-        assert!(!is_good(&[both[0].clone(), both[1].clone(), get(11, 12, 1), get(13, 14, 2)]));
-        assert!(!is_good(&[both[0].clone(), both[1].clone(), get(11, 12, 0)]));
-        assert!(is_good(&[both[0].clone(), both[1].clone(), get(3, 4, 2), get(5, 6, 1)]));
-        assert!(!is_good(&[put(1, 2, 1), get(3, 4, 1), put(5, 6, 2), get(7, 8, 1)]));
-        assert!(!is_good(&[get(1, 2, 1), put(3, 4, 1)]), "a read of the future");
+        assert!(!is_linearizable(&[
+            both[0].clone(),
+            both[1].clone(),
+            get(11, 12, 1),
+            get(13, 14, 2)
+        ]));
+        assert!(!is_linearizable(&[both[0].clone(), both[1].clone(), get(11, 12, 0)]));
+        assert!(is_linearizable(&[both[0].clone(), both[1].clone(), get(3, 4, 2), get(5, 6, 1)]));
+        assert!(!is_linearizable(&[put(1, 2, 1), get(3, 4, 1), put(5, 6, 2), get(7, 8, 1)]));
+        assert!(!is_linearizable(&[get(1, 2, 1), put(3, 4, 1)]), "a read of the future");
     }
 
     #[test]
-    fn a_write_without_an_answer_takes_effect_at_most_once() {
-        let unanswered = put(1, 0, 1);
-        assert!(is_good(&[unanswered.clone(), get(5, 6, 0), get(7, 8, 1), get(9, 10, 1)]));
-        assert!(is_good(&[unanswered.clone(), get(5, 6, 0)]));
+    fn an_indeterminate_write_takes_effect_at_most_once() {
+        let indeterminate = put(1, 0, 1);
+        assert!(is_linearizable(&[
+            indeterminate.clone(),
+            get(5, 6, 0),
+            get(7, 8, 1),
+            get(9, 10, 1)
+        ]));
+        assert!(is_linearizable(&[indeterminate.clone(), get(5, 6, 0)]));
         let again = [get(5, 6, 1), put(7, 8, 2), get(9, 10, 2), get(11, 12, 1)];
-        let history: Vec<Op> = std::iter::once(unanswered.clone()).chain(again).collect();
-        assert!(!is_good(&history));
-        assert!(!is_good(&[put(9, 0, 1), get(5, 6, 1)]), "the write was invoked after the read");
+        let history: Vec<Op> = std::iter::once(indeterminate.clone()).chain(again).collect();
+        assert!(!is_linearizable(&history));
+        assert!(
+            !is_linearizable(&[put(9, 0, 1), get(5, 6, 1)]),
+            "the write was invoked after the read"
+        );
     }
 
     #[test]
     fn deletions_are_writes() {
-        assert!(is_good(&[put(1, 2, 1), delete(3, 4), get(5, 6, 0)]));
-        assert!(!is_good(&[put(1, 2, 1), delete(3, 4), get(5, 6, 1)]));
-        assert!(is_good(&[put(1, 2, 1), delete(3, 0), get(5, 6, 1), get(7, 8, 0)]));
-        assert!(!is_good(&[put(1, 2, 1), delete(3, 0), get(5, 6, 0), get(7, 8, 1)]));
+        assert!(is_linearizable(&[put(1, 2, 1), delete(3, 4), get(5, 6, 0)]));
+        assert!(!is_linearizable(&[put(1, 2, 1), delete(3, 4), get(5, 6, 1)]));
+        assert!(is_linearizable(&[put(1, 2, 1), delete(3, 0), get(5, 6, 1), get(7, 8, 0)]));
+        assert!(!is_linearizable(&[put(1, 2, 1), delete(3, 0), get(5, 6, 0), get(7, 8, 1)]));
     }
 
     #[test]
     fn each_key_is_checked_alone() {
         let other = op(2, 3, 4, Action::Write(Some(7)));
-        assert!(is_good(&[put(1, 2, 1), other.clone(), get(5, 6, 1)]));
+        assert!(is_linearizable(&[put(1, 2, 1), other.clone(), get(5, 6, 1)]));
         let error = check([put(1, 2, 1), other, op(2, 5, 6, Action::Read(Some(8)))]);
         let error = error.expect_err("no operation wrote that value");
         assert_eq!((error.key, error.possible), (2, vec![Some(7)]));
@@ -382,9 +395,9 @@ mod tests {
                 1..=4 => Action::Write(Some(value)),
                 _ => Action::Read(None),
             };
-            let is_unanswered = action != Action::Read(None) && rng.one_in(20);
+            let is_indeterminate = action != Action::Read(None) && rng.one_in(20);
             effects.insert(effect, (history.len(), action));
-            history.push(op(1, began, if is_unanswered { 0 } else { ended }, action));
+            history.push(op(1, began, if is_indeterminate { 0 } else { ended }, action));
         }
         let mut value = None;
         for (number, action) in effects.into_values() {
@@ -403,14 +416,14 @@ mod tests {
     fn one_wrong_read_is_found_in_a_long_history() {
         for seed in 0..2 {
             let (mut history, read) = random(seed, 15_000);
-            assert!(is_good(&history), "seed {seed}");
+            assert!(is_linearizable(&history), "seed {seed}");
             history[read].action = Action::Read(Some(1_000_000));
-            assert!(!is_good(&history), "seed {seed}");
+            assert!(!is_linearizable(&history), "seed {seed}");
         }
     }
 
     /// Brute-force oracle: whether some order of `rest` is valid, starting from `value`.
-    fn by_all_orders(value: Option<u64>, rest: &[Op]) -> bool {
+    fn brute_force(value: Option<u64>, rest: &[Op]) -> bool {
         rest.iter().all(|op| op.ended.is_none())
             || rest.iter().enumerate().any(|(position, op)| {
                 let mut others = rest.to_vec();
@@ -421,12 +434,12 @@ mod tests {
                     Action::Read(found) => (found == value).then_some(found),
                 };
                 !others.iter().any(ended_before)
-                    && next.is_some_and(|next| by_all_orders(next, &others))
+                    && next.is_some_and(|next| brute_force(next, &others))
             })
     }
 
     #[test]
-    fn short_histories_have_the_same_result_as_a_search_of_all_orders() {
+    fn short_histories_agree_with_brute_force() {
         let mut results = [0, 0];
         for seed in 0..4_000 {
             let mut rng = Rng::new(seed);
@@ -441,8 +454,8 @@ mod tests {
                     }
                 })
                 .collect();
-            let expected = by_all_orders(None, &history);
-            assert_eq!(is_good(&history), expected, "seed {seed}: {history:?}");
+            let expected = brute_force(None, &history);
+            assert_eq!(is_linearizable(&history), expected, "seed {seed}: {history:?}");
             results[usize::from(expected)] += 1;
         }
         assert!(results.iter().all(|number| *number > 200), "{results:?}");

@@ -133,7 +133,7 @@ impl Network {
 
     /// Picks a bit to flip in a frame of `bytes` bytes, or `None` if the frame arrives intact.
     pub fn flipped_bit(&mut self, bytes: usize) -> Option<usize> {
-        let flips = self.rng.per_mille(self.profile.damage_per_mille);
+        let flips = self.rng.per_mille(self.profile.corruption_per_mille);
         flips.then(|| self.rng.below(8 * bytes as u64) as usize)
     }
 
@@ -214,7 +214,7 @@ pub struct Profile {
     /// The rate of duplicated frames, per thousand, on lanes that allow duplicates.
     pub duplicate_per_mille: u64,
     /// The rate of frames with a flipped bit, per thousand.
-    pub damage_per_mille: u64,
+    pub corruption_per_mille: u64,
     /// The rate of broken snapshot streams, per thousand chunks.
     pub stream_break_per_mille: u64,
 }
@@ -234,7 +234,7 @@ impl Profile {
             late_max_us: 400_000,
             loss_per_mille: 30,
             duplicate_per_mille: 30,
-            damage_per_mille: 5,
+            corruption_per_mille: 5,
             stream_break_per_mille: 100,
         }
     }
@@ -250,7 +250,7 @@ impl Profile {
             late_max_us: rng.between(10_000, rough.late_max_us),
             loss_per_mille: rng.between(0, rough.loss_per_mille),
             duplicate_per_mille: rng.between(0, rough.duplicate_per_mille),
-            damage_per_mille: rng.between(0, rough.damage_per_mille),
+            corruption_per_mille: rng.between(0, rough.corruption_per_mille),
             stream_break_per_mille: rng.between(0, rough.stream_break_per_mille),
         }
     }

@@ -136,7 +136,7 @@ pub fn least_limits() -> Limits {
 
 /// The driver's limits, each at its minimum. The exception is the chunk size: with one-byte chunks,
 /// sending a snapshot would take the whole run.
-pub fn least_driver_limits() -> DriverLimits {
+pub fn min_driver_limits() -> DriverLimits {
     DriverLimits {
         admitted_requests: 1,
         admitted_bytes: 1,
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_flags_say_what_differs_from_the_default() {
+    fn flags_list_only_non_default_options() {
         let options = Options::default().with_chaos(LONG_CHAOS);
         assert_eq!(options.flags(), "");
         let half = Duration::from_secs(30);
@@ -220,14 +220,14 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limits_are_allowed() {
+    fn the_minimum_limits_are_valid() {
         let mut config = Config::new(NodeId(1), Incarnation(1));
         config.limits = least_limits();
         assert_eq!(config.validate(), Ok(()));
     }
 
     #[test]
-    fn formatted_numbers_are_parsed_again() {
+    fn number_lists_round_trip() {
         for numbers in [vec![], vec![7], vec![1, 2, 3], vec![1, 3, 4, 9], vec![u32::MAX]] {
             assert_eq!(
                 parse_numbers(&format_numbers(&numbers)),

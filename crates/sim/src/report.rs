@@ -51,7 +51,7 @@ pub enum Failure {
     /// A node stopped although no injected fault explains it.
     Stopped(String),
     /// A message storm: nodes kept responding to each other without end.
-    Flooded(String),
+    MessageStorm(String),
     /// A node accepted a corrupt frame, or a connection with a wiped node.
     Accepted(String),
     /// The code panicked.
@@ -66,7 +66,7 @@ impl Failure {
             Failure::Stuck { .. } => LIVENESS,
             Failure::RefusedToStart(_) => STARTS_AGAIN,
             Failure::Stopped(_) => "nodes stop only when their disks fail",
-            Failure::Flooded(_) => "traffic is bounded",
+            Failure::MessageStorm(_) => "traffic is bounded",
             Failure::Accepted(_) => "damaged frames are rejected",
             Failure::Panicked(_) => "no panic",
         }
@@ -80,7 +80,7 @@ impl fmt::Display for Failure {
             Failure::Stuck { missing: what }
             | Failure::RefusedToStart(what)
             | Failure::Stopped(what)
-            | Failure::Flooded(what)
+            | Failure::MessageStorm(what)
             | Failure::Accepted(what)
             | Failure::Panicked(what) => write!(f, "{}: {what}", self.name()),
         }
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_its_message() {
+    fn a_caught_panic_returns_its_message() {
         assert_eq!(catch_panic(|| 3), Ok(3));
         let error = catch_panic(|| assert_eq!(1, "two".len(), "one is not three")).unwrap_err();
         assert!(error.contains("one is not three") && error.contains("report.rs"), "{error}");

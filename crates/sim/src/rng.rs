@@ -118,7 +118,7 @@ mod tests {
 
     /// SplitMix64's published first outputs for the seed 1234567.
     #[test]
-    fn seeding_gives_the_published_numbers() {
+    fn split_mix_matches_the_reference_output() {
         let mut state = 1_234_567;
         let drawn = [(); 3].map(|()| split_mix(&mut state));
         assert_eq!(

@@ -38,7 +38,7 @@ pub struct Summary {
     /// The seeds that failed.
     pub failed: Vec<u64>,
     /// The coverage gaps, for each full batch of seeds that has any.
-    pub unseen: Vec<Unseen>,
+    pub coverage_gaps: Vec<CoverageGap>,
     /// The simulated time of all runs.
     pub simulated: Duration,
     /// The longest recovery after a chaos phase.
@@ -49,7 +49,7 @@ pub struct Summary {
 
 /// Counters that stayed zero in a batch of seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unseen {
+pub struct CoverageGap {
     /// The first seed of the batch.
     pub first: u64,
     /// The last seed of the batch.
@@ -60,8 +60,8 @@ pub struct Unseen {
 
 impl Summary {
     /// Whether no seed failed and no counter stayed zero.
-    pub fn is_good(&self) -> bool {
-        self.failed.is_empty() && self.unseen.is_empty()
+    pub fn passed(&self) -> bool {
+        self.failed.is_empty() && self.coverage_gaps.is_empty()
     }
 
     /// The median number of acknowledged operations.
@@ -153,7 +153,7 @@ impl Tally {
             let counters = std::mem::take(&mut self.batch).missing();
             if !counters.is_empty() {
                 let first = report.seed.wrapping_sub(self.batch_seeds - 1);
-                summary.unseen.push(Unseen { first, last: report.seed, counters });
+                summary.coverage_gaps.push(CoverageGap { first, last: report.seed, counters });
             }
             (self.batch_seeds, self.batch_time) = (0, Duration::ZERO);
         }
@@ -183,17 +183,17 @@ mod tests {
             tally.add(&report(seed, seen, None));
         }
         let (last, counters) = (second + FULL_COVERAGE_SEEDS - 1, vec![Counter::ALL[0]]);
-        assert_eq!(tally.summary.unseen, [Unseen { first: second, last, counters }]);
-        assert!(!tally.summary.is_good());
+        assert_eq!(tally.summary.coverage_gaps, [CoverageGap { first: second, last, counters }]);
+        assert!(!tally.summary.passed());
     }
 
     #[test]
     fn a_failed_seed_is_reported() {
         let mut tally = Tally::default();
         tally.add(&report(1, &[], None));
-        assert!(tally.summary.is_good());
+        assert!(tally.summary.passed());
         tally.add(&report(2, &[], Some(Failure::Panicked("oh".to_owned()))));
         assert_eq!(tally.summary.failed, [2]);
-        assert!(!tally.summary.is_good());
+        assert!(!tally.summary.passed());
     }
 }

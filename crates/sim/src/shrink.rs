@@ -100,7 +100,7 @@ impl Shrinker<'_> {
             self.end_with_the_failure();
             self.reduce_cluster();
             self.shorten_gaps();
-            self.leave_out_faults();
+            self.drop_faults();
             if self.best.report.lines == before || self.steps_left == 0 {
                 return;
             }
@@ -170,7 +170,7 @@ impl Shrinker<'_> {
         }
     }
 
-    fn leave_out_faults(&mut self) {
+    fn drop_faults(&mut self) {
         let mut numbers = world::faults(self.seed, &self.best.options);
         let mut size = numbers.len().div_ceil(2);
         while size > 0 && !numbers.is_empty() {

@@ -20,19 +20,19 @@ pub struct Line<'a> {
     /// The kind of step.
     pub what: &'static str,
     /// The details.
-    pub words: &'a str,
+    pub text: &'a str,
 }
 
 impl Line<'_> {
     /// The line as a JSON object: `line`, `us` (the time in microseconds), `node` (the name, or
     /// `null` for the cluster), `what` and `words`.
     pub fn json(&self) -> String {
-        let Line { number, at, node, what, words } = self;
+        let Line { number, at, node, what, text } = self;
         let node = node.map_or("null".to_owned(), |node| format!("\"{node}\""));
         format!(
             "{{\"line\":{number},\"us\":{},\"node\":{node},\"what\":\"{what}\",\"words\":\"{}\"}}",
             at.0,
-            Escaped(words)
+            Escaped(text)
         )
     }
 }
@@ -40,7 +40,7 @@ impl Line<'_> {
 impl Display for Line<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node.map_or("--".to_owned(), |node| node.to_string());
-        write!(f, "{:>12} {node:<4} {:<10} {}", self.at.to_string(), self.what, self.words)
+        write!(f, "{:>12} {node:<4} {:<10} {}", self.at.to_string(), self.what, self.text)
     }
 }
 
@@ -85,7 +85,7 @@ impl Trace {
 
     /// Records a step of a node, or of the whole cluster if `node` is `None`. `what` names the kind
     /// of step. `detail` is hashed as text, without allocating unless there is a sink.
-    pub fn note<D: Display + ?Sized>(
+    pub fn record<D: Display + ?Sized>(
         &mut self,
         now: Time,
         node: Option<NodeId>,
@@ -93,23 +93,23 @@ impl Trace {
         detail: &D,
     ) {
         (now, node, what).hash(&mut self.hash);
-        self.hash.write_words(detail);
+        self.hash.write_text(detail);
         self.end(now, node, what, || detail.to_string());
     }
 
     /// Records a step on a hot path. Hashes `value` instead of its text, which is formatted only if
     /// there is a sink.
-    pub fn note_value<T: Hash + ?Sized>(
+    pub fn record_value<T: Hash + ?Sized>(
         &mut self,
         now: Time,
         node: NodeId,
         what: &'static str,
         value: &T,
-        words: impl FnOnce() -> String,
+        text: impl FnOnce() -> String,
     ) {
         (now, node, what).hash(&mut self.hash);
         value.hash(&mut self.hash);
-        self.end(now, Some(node), what, words);
+        self.end(now, Some(node), what, text);
     }
 
     fn end(
@@ -117,11 +117,11 @@ impl Trace {
         at: Time,
         node: Option<NodeId>,
         what: &'static str,
-        words: impl FnOnce() -> String,
+        text: impl FnOnce() -> String,
     ) {
         self.lines += 1;
         if let Some(sink) = &mut self.sink {
-            sink(&Line { number: self.lines, at, node, what, words: &words() });
+            sink(&Line { number: self.lines, at, node, what, text: &text() });
         }
     }
 
@@ -168,7 +168,7 @@ impl Default for TraceHasher {
 
 impl TraceHasher {
     /// Hashes the text of a value without allocating it.
-    fn write_words<D: Display + ?Sized>(&mut self, detail: &D) {
+    fn write_text<D: Display + ?Sized>(&mut self, detail: &D) {
         let mut words = Words { hasher: self, filled: 0, last: [0; 8] };
         // This writer never fails, so an error can only come from the `Display` implementation. The
         // text written before the error is still hashed.
@@ -187,8 +187,8 @@ struct Words<'a> {
 }
 
 impl Write for Words<'_> {
-    fn write_str(&mut self, piece: &str) -> fmt::Result {
-        let mut bytes = piece.as_bytes();
+    fn write_str(&mut self, fragment: &str) -> fmt::Result {
+        let mut bytes = fragment.as_bytes();
         if self.filled > 0 {
             let (head, rest) = bytes.split_at(bytes.len().min(8 - self.filled));
             self.keep(head);
@@ -263,7 +263,7 @@ mod tests {
     fn every_part_of_a_step_changes_the_hash() {
         let hash = |now, node, what, detail: &str| {
             let mut trace = Trace::silent();
-            trace.note(Time(now), node, what, detail);
+            trace.record(Time(now), node, what, detail);
             trace.hash()
         };
         let one = hash(1, Some(NodeId(1)), "run", "x");
@@ -298,7 +298,7 @@ mod tests {
             kept.borrow_mut().push(line.to_string());
             kept.borrow_mut().push(line.json());
         });
-        trace.note(Time(1500), Some(NodeId(3)), "boot", "with an \"empty\" log\n");
+        trace.record(Time(1500), Some(NodeId(3)), "boot", "with an \"empty\" log\n");
         assert_eq!(lines.borrow()[0], "     1.500ms n3   boot       with an \"empty\" log\n");
         assert_eq!(
             lines.borrow()[1],
@@ -311,7 +311,7 @@ mod tests {
     fn the_hash_does_not_depend_on_how_text_is_split() {
         let hash = |detail: &dyn Display| {
             let mut trace = Trace::silent();
-            trace.note(Time(1), None, "note", detail);
+            trace.record(Time(1), None, "note", detail);
             trace.hash()
         };
         let (long, number) = ("a line of more than eight bytes", 17);

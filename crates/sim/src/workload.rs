@@ -36,7 +36,7 @@ pub enum Request {
 
 impl Request {
     /// The outcome if the client never gets a response.
-    pub fn outcome_without_answer(&self) -> Outcome {
+    pub fn outcome_without_response(&self) -> Outcome {
         match self {
             Request::Write(_) | Request::WriteAs(..) => Outcome::Unknown,
             Request::Read(_) | Request::LocalRead(_) | Request::ReadAs(..) => Outcome::NotRead,
@@ -474,7 +474,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_write_that_writes_keys_has_a_tag_of_its_own() {
+    fn every_write_of_keys_has_a_unique_tag() {
         let mix = Mix { keys: 8, long_values: 3 };
         let mut generators = [0, 1].map(|client| Generator::new(Rng::new(1), mix, client));
         let mut tags = BTreeSet::new();

@@ -59,7 +59,7 @@ fn a_run_and_a_replay_have_the_same_trace() {
 }
 
 #[test]
-fn a_replay_can_be_cut_to_one_node_and_a_time() {
+fn a_replay_can_be_filtered_by_node_and_time() {
     let all = text(&sim(&["replay", "7", "--short"]));
     let some = text(&sim(&["replay", "7", "--short", "--node", "n2", "--until", "3.5"]));
     let is_step_of_n2 = |line: &&str| line.split_whitespace().nth(1) == Some("n2");

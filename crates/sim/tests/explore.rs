@@ -41,7 +41,7 @@ fn an_exploration_is_deterministic() {
 fn an_exploration_stops_at_its_limit() {
     let scenario = scenarios::named("slow-follower").expect("scenario exists");
     let outcome = explore(&scenario, 1000);
-    assert_eq!(outcome.end, End::TooMany);
+    assert_eq!(outcome.end, End::StateLimit);
     assert!(outcome.states < 2000, "{outcome:?}");
 }
 

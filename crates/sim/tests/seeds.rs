@@ -64,8 +64,8 @@ fn seeds_that_once_found_a_bug_pass() {
     assert!(number > 0, "the seeds directory is empty");
 }
 
-/// The directory of this crate as cargo names it now. Checkouts may share a target directory, so another
-/// one may have compiled this test.
+/// The crate's directory, read at run time because checkouts may share a target directory, and
+/// another checkout may have compiled this test.
 fn crate_dir() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)

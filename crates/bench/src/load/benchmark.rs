@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{LoadError, Measure, Operation, Order, Plan, key_of, total_cpu};
+use super::{LoadError, Measurement, Operation, Order, Plan, key_of, total_cpu};
 use crate::process::{Process, Spec};
 
 /// The number of calls. The tool has no option to stop after a duration.
@@ -15,7 +15,7 @@ const CALLS: u64 = 60_000;
 const CONNECTIONS: usize = 20;
 
 /// The timeout for the whole run.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The latency lines in the tool's report, each with its quantile.
 const LATENCIES: [(&str, f64); 10] = [
@@ -37,7 +37,7 @@ const LATENCIES: [(&str, f64); 10] = [
 /// # Errors
 ///
 /// [`LoadError`]. Failed calls are not an error: they are counted in the result.
-pub fn run_benchmark(program: &Path, plan: &Plan, log: PathBuf) -> Result<Measure, LoadError> {
+pub fn run_benchmark(program: &Path, plan: &Plan, log: PathBuf) -> Result<Measurement, LoadError> {
     plan.check()?;
     let spec = Spec {
         name: "etcd's benchmark".into(),
@@ -49,7 +49,7 @@ pub fn run_benchmark(program: &Path, plan: &Plan, log: PathBuf) -> Result<Measur
     let mut process = Process::new(spec);
     let cpu_before = total_cpu(&plan.pids)?;
     process.start()?;
-    process.wait(LIMIT)?;
+    process.wait(TIMEOUT)?;
     let cpu = total_cpu(&plan.pids)?.saturating_sub(cpu_before);
     let report = fs::read(&process.spec().log).unwrap_or_default();
     let mut measure = parse(&String::from_utf8_lossy(&report)).ok_or_else(|| {
@@ -87,12 +87,12 @@ fn args(plan: &Plan) -> Vec<String> {
 }
 
 /// Parses the tool's report. It lists only some latency quantiles, so the others are interpolated.
-fn parse(report: &str) -> Option<Measure> {
+fn parse(report: &str) -> Option<Measurement> {
     let number = |name: &str| {
         let rest = report.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
         rest.split_whitespace().next()?.parse::<f64>().ok()
     };
-    let mut measure = Measure::new();
+    let mut measure = Measurement::new();
     measure.elapsed = Duration::try_from_secs_f64(number("Total:")?).ok()?;
     let (_, failures) = report.split_once("Error distribution:").unwrap_or_default();
     for line in failures.lines() {
@@ -102,13 +102,13 @@ fn parse(report: &str) -> Option<Measure> {
     }
     let calls = CALLS.checked_sub(measure.errors)?;
     let latencies: Option<Vec<(f64, f64)>> =
-        LATENCIES.iter().map(|(name, share)| Some((*share, number(name)?))).collect();
+        LATENCIES.iter().map(|(name, quantile)| Some((*quantile, number(name)?))).collect();
     let latencies = latencies?;
     for call in 1..=calls {
-        let share = call as f64 / calls as f64;
-        let interval = latencies.iter().skip(1).position(|(to, _)| share <= *to)?;
+        let quantile = call as f64 / calls as f64;
+        let interval = latencies.iter().skip(1).position(|(to, _)| quantile <= *to)?;
         let ((from, low), (to, high)) = (latencies[interval], latencies[interval + 1]);
-        let seconds = low + (high - low) * (share - from) / (to - from);
+        let seconds = low + (high - low) * (quantile - from) / (to - from);
         measure.add_success(Duration::try_from_secs_f64(seconds).ok()?);
     }
     Some(measure)
@@ -191,7 +191,7 @@ Latency distribution:
     }
 
     #[test]
-    fn a_program_without_a_report_is_named_in_the_error() {
+    fn a_tool_without_a_report_is_named_in_the_error() {
         let directory = tempfile::tempdir().expect("create temp dir");
         let log = directory.path().join("log");
         let error = run_benchmark(Path::new("/bin/echo"), &plan(Operation::Put), log)

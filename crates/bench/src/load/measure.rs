@@ -13,7 +13,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// The latency, throughput and CPU time of a load.
 #[derive(Clone, Debug)]
-pub struct Measure {
+pub struct Measurement {
     /// The latencies of successful calls, in microseconds.
     latency: Histogram<u64>,
     /// The time from the start of the first call to the end of the last.
@@ -26,7 +26,7 @@ pub struct Measure {
     pub cpu: Duration,
 }
 
-impl Measure {
+impl Measurement {
     /// An empty measurement.
     pub fn new() -> Self {
         let latency = Histogram::new_with_bounds(1, MAX_MICROS, SIGNIFICANT_DIGITS)
@@ -47,7 +47,7 @@ impl Measure {
     }
 
     /// Merges the results of a client that ran concurrently. The elapsed time does not change.
-    pub fn add_concurrent(&mut self, other: &Measure) {
+    pub fn add_concurrent(&mut self, other: &Measurement) {
         self.latency.add(&other.latency).expect("all histograms have the same bounds");
         self.errors += other.errors;
         if self.first_error.is_none() {
@@ -56,7 +56,7 @@ impl Measure {
     }
 
     /// Merges the results of a load that ran at another time, summing elapsed and CPU times.
-    pub fn add_sequential(&mut self, later: &Measure) {
+    pub fn add_sequential(&mut self, later: &Measurement) {
         self.add_concurrent(later);
         self.elapsed += later.elapsed;
         self.cpu += later.cpu;
@@ -83,13 +83,13 @@ impl Measure {
     }
 }
 
-impl Default for Measure {
+impl Default for Measurement {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl fmt::Display for Measure {
+impl fmt::Display for Measurement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(formatter, "calls:      {}", self.successes())?;
         writeln!(formatter, "seconds:    {:.3}", self.elapsed.as_secs_f64())?;
@@ -118,8 +118,8 @@ fn ratio(dividend: f64, divisor: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn calls(millis: &[u64]) -> Measure {
-        let mut measure = Measure::new();
+    fn calls(millis: &[u64]) -> Measurement {
+        let mut measure = Measurement::new();
         millis.iter().for_each(|ms| measure.add_success(Duration::from_millis(*ms)));
         measure.elapsed = Duration::from_secs(2);
         measure.cpu = Duration::from_millis(1);
@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn failures_are_counted_and_the_first_is_kept() {
-        let mut all = Measure::new();
+        let mut all = Measurement::new();
         all.add_failure(|| "first".into());
-        let mut other = Measure::new();
+        let mut other = Measurement::new();
         other.add_failure(|| "second".into());
         all.add_concurrent(&other);
         assert_eq!((all.errors, all.first_error.as_deref()), (2, Some("first")));
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_latency_outside_the_bounds_is_still_counted() {
-        let mut measure = Measure::new();
+        let mut measure = Measurement::new();
         measure.add_success(Duration::ZERO);
         measure.add_success(Duration::from_secs(100_000));
         assert_eq!(measure.successes(), 2);

@@ -1,7 +1,7 @@
 //! A closed-loop load generator: many clients that repeat one operation.
 //!
-//! [`run`] executes a [`Plan`] and returns a [`Measure`]. Clients share connections, because the
-//! cost of serving many sockets is not what is being measured. All clients are tasks on the
+//! [`run`] executes a [`Plan`] and returns a [`Measurement`]. Clients share connections, because
+//! the cost of serving many sockets is not what is being measured. All clients are tasks on the
 //! caller's runtime. A single-threaded runtime uses the least CPU time, which matters if the nodes
 //! run on the same machine.
 
@@ -22,7 +22,7 @@ use crate::client::Connection;
 use crate::process::{ProcessError, cpu_time};
 
 pub use benchmark::run_benchmark;
-pub use measure::Measure;
+pub use measure::Measurement;
 pub use plan::{Client, Limit, Operation, Order, Plan, PlanError};
 use plan::{Values, key_of};
 
@@ -62,7 +62,7 @@ pub enum LoadError {
 ///
 /// [`LoadError`]. Except for a failure to read the CPU time at the end, an error means that the
 /// load did not start.
-pub async fn run(plan: &Plan) -> Result<Measure, LoadError> {
+pub async fn run(plan: &Plan) -> Result<Measurement, LoadError> {
     plan.check()?;
     let connections = connect(plan).await?;
     let shared = Arc::new(Shared {
@@ -71,17 +71,17 @@ pub async fn run(plan: &Plan) -> Result<Measure, LoadError> {
         next: AtomicU64::new(0),
     });
     let cpu_before = total_cpu(&plan.pids)?;
-    let began = Instant::now();
+    let started = Instant::now();
     let mut clients = JoinSet::new();
     for client in 0..plan.clients {
         let connection = connections[client % connections.len()].clone();
-        clients.spawn(client_loop(shared.clone(), connection, began));
+        clients.spawn(client_loop(shared.clone(), connection, started));
     }
-    let mut all = Measure::new();
+    let mut all = Measurement::new();
     while let Some(one) = clients.join_next().await {
         all.add_concurrent(&one.expect("client task panicked or was cancelled"));
     }
-    all.elapsed = began.elapsed();
+    all.elapsed = started.elapsed();
     all.cpu = total_cpu(&plan.pids)?.saturating_sub(cpu_before);
     Ok(all)
 }
@@ -96,11 +96,11 @@ struct Shared {
 
 impl Shared {
     /// Claims the next call number, or returns `None` if the load is over.
-    fn next_call(&self, began: Instant) -> Option<u64> {
+    fn next_call(&self, started: Instant) -> Option<u64> {
         let call = self.next.fetch_add(1, Ordering::Relaxed);
         let continues = match self.plan.limit {
             Limit::Calls(calls) => call < calls,
-            Limit::Time(time) => began.elapsed() < time,
+            Limit::Time(time) => started.elapsed() < time,
         };
         continues.then_some(call)
     }
@@ -140,20 +140,24 @@ async fn connect(plan: &Plan) -> Result<Vec<Connection>, LoadError> {
     })
 }
 
-async fn client_loop(shared: Arc<Shared>, mut connection: Connection, began: Instant) -> Measure {
-    let mut measure = Measure::new();
-    let mut failures_in_a_row = 0;
-    while let Some(number) = shared.next_call(began) {
-        let call_began = Instant::now();
+async fn client_loop(
+    shared: Arc<Shared>,
+    mut connection: Connection,
+    started: Instant,
+) -> Measurement {
+    let mut measure = Measurement::new();
+    let mut consecutive_failures = 0;
+    while let Some(number) = shared.next_call(started) {
+        let call_started = Instant::now();
         match shared.call(number, &mut connection).await {
             Ok(()) => {
-                measure.add_success(call_began.elapsed());
-                failures_in_a_row = 0;
+                measure.add_success(call_started.elapsed());
+                consecutive_failures = 0;
             }
             Err(status) => {
                 measure.add_failure(|| format!("{}: {}", status.code(), status.message()));
-                failures_in_a_row += 1;
-                if failures_in_a_row == MAX_FAILURES {
+                consecutive_failures += 1;
+                if consecutive_failures == MAX_FAILURES {
                     break;
                 }
             }
@@ -212,11 +216,11 @@ mod tests {
             values: Values::new(0),
             next: AtomicU64::new(0),
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let limited = shared(Limit::Calls(2));
-        let calls: Vec<u64> = std::iter::from_fn(|| limited.next_call(began)).collect();
+        let calls: Vec<u64> = std::iter::from_fn(|| limited.next_call(started)).collect();
         assert_eq!(calls, [0, 1]);
-        assert_eq!(shared(Limit::Time(Duration::ZERO)).next_call(began), None);
-        assert_eq!(shared(Limit::Time(Duration::from_secs(3600))).next_call(began), Some(0));
+        assert_eq!(shared(Limit::Time(Duration::ZERO)).next_call(started), None);
+        assert_eq!(shared(Limit::Time(Duration::from_secs(3600))).next_call(started), Some(0));
     }
 }

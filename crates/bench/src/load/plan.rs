@@ -93,16 +93,16 @@ pub enum PlanError {
     #[error("the endpoint {0:?} is not host:port, such as 127.0.0.1:2379 (http:// is optional)")]
     BadEndpoint(String),
     /// A parameter is out of range.
-    #[error("{what} is {is}, but must be from {least} to {most}")]
+    #[error("{what} is {value}, but must be from {min} to {max}")]
     OutOfRange {
         /// The parameter's name.
         what: &'static str,
         /// Its value.
-        is: u64,
+        value: u64,
         /// The minimum.
-        least: u64,
+        min: u64,
         /// The maximum.
-        most: u64,
+        max: u64,
     },
 }
 
@@ -141,11 +141,11 @@ impl Plan {
     }
 }
 
-fn in_range(what: &'static str, is: u64, least: u64, most: u64) -> Result<(), PlanError> {
-    if (least..=most).contains(&is) {
+fn in_range(what: &'static str, value: u64, min: u64, max: u64) -> Result<(), PlanError> {
+    if (min..=max).contains(&value) {
         Ok(())
     } else {
-        Err(PlanError::OutOfRange { what, is, least, most })
+        Err(PlanError::OutOfRange { what, value, min, max })
     }
 }
 
@@ -167,7 +167,7 @@ pub(super) fn key_of(call: u64, order: Order, keys: u64, size: usize) -> Bytes {
 /// Incompressible values of a fixed size, the same in every run. They are slices of one random
 /// buffer, so generating them is free.
 pub(super) struct Values {
-    text: Bytes,
+    buffer: Bytes,
     size: usize,
 }
 
@@ -175,13 +175,13 @@ impl Values {
     pub fn new(size: usize) -> Values {
         const DIFFERENT_VALUES: usize = 1 << 20;
         let bytes = (0..).flat_map(|number| mix(number).to_le_bytes());
-        Values { text: bytes.take(size + DIFFERENT_VALUES).collect(), size }
+        Values { buffer: bytes.take(size + DIFFERENT_VALUES).collect(), size }
     }
 
     /// The value for call number `call`.
     pub fn of(&self, call: u64) -> Bytes {
-        let start = (mix(call) % (self.text.len() - self.size) as u64) as usize;
-        self.text.slice(start..start + self.size)
+        let start = (mix(call) % (self.buffer.len() - self.size) as u64) as usize;
+        self.buffer.slice(start..start + self.size)
     }
 }
 
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_their_size_and_stay_in_their_space() {
+    fn keys_have_a_fixed_size_and_stay_in_the_keyspace() {
         assert_eq!(key_of(3, Order::Sequential, 10, 8), "00000003");
         assert_eq!(key_of(13, Order::Sequential, 10, 8), "00000003");
         let keys: BTreeSet<Bytes> =

@@ -281,7 +281,7 @@ async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
     };
     load::run(&plan).await.expect("it runs");
     let endpoint = cluster.endpoints().swap_remove(leader);
-    let (mut alone, mut watched) = (load::Measure::new(), load::Measure::new());
+    let (mut alone, mut watched) = (load::Measurement::new(), load::Measurement::new());
     for _ in 0..ROUNDS {
         alone.add_sequential(&load::run(&plan).await.expect("it runs"));
         let next = cluster.revision(leader).await + 1;

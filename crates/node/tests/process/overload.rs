@@ -38,7 +38,7 @@ const NORMAL_LASTS: Duration = Duration::from_secs(8);
 const REJECTION: &str = "etcdserver: too many requests";
 
 /// The error of a client after the timeout [`CALL_TIMEOUT`].
-const CLIENT_TIMED_OUT: &str = "no answer within";
+const CLIENT_TIMED_OUT: &str = "no response within";
 
 /// How long a client waits after a rejection.
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(500);

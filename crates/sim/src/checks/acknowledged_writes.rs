@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use kv_statemachine::{KvError, Operation, Response};
 use raft_core::Position;
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 use crate::workload::{Outcome, Request, Tag, tag_of};
 
 /// Checks the writes whose clients got a response.
@@ -17,7 +17,7 @@ pub struct AcknowledgedWrites {
 }
 
 impl Invariant for AcknowledgedWrites {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Completed { request: Request::Write(operation), outcome, .. } => {
                 self.check_completed(known, operation, outcome)
@@ -31,12 +31,12 @@ impl Invariant for AcknowledgedWrites {
 impl AcknowledgedWrites {
     fn check_completed(
         &mut self,
-        known: &Known,
+        known: &KnownState,
         operation: &Operation,
         outcome: &Outcome,
     ) -> Result<(), String> {
         match (tag_of(operation), outcome) {
-            (tag, Outcome::Written(at, answer)) => check_acknowledged(known, tag, *at, answer),
+            (tag, Outcome::Written(at, result)) => check_acknowledged(known, tag, *at, result),
             (Some(tag), Outcome::NotWritten) => {
                 self.not_written.insert(tag);
                 Ok(())
@@ -45,7 +45,7 @@ impl AcknowledgedWrites {
         }
     }
 
-    fn check_end(&self, known: &Known) -> Result<(), String> {
+    fn check_end(&self, known: &KnownState) -> Result<(), String> {
         for (tag, applied) in &known.writes {
             if applied.times != 1 {
                 return Err(format!("{tag} was applied {} times", applied.times));
@@ -61,10 +61,10 @@ impl AcknowledgedWrites {
 
 /// Checks that an acknowledged write was applied by this entry, with this result.
 fn check_acknowledged(
-    known: &Known,
+    known: &KnownState,
     tag: Option<Tag>,
     at: Position,
-    answer: &Result<Response, KvError>,
+    result: &Result<Response, KvError>,
 ) -> Result<(), String> {
     let is_applied = known.committed.at(at.index).is_some_and(|entry| entry.position() == at);
     let Some(outcome) = known.outcomes.get(&at.index).filter(|_| is_applied) else {
@@ -75,9 +75,9 @@ fn check_acknowledged(
     {
         return Err(format!("{tag} was acknowledged as entry {at}, which is another write"));
     }
-    if outcome != answer {
+    if outcome != result {
         return Err(format!(
-            "entry {at}: the client got {answer:?}, but the model has {outcome:?}"
+            "entry {at}: the client got {result:?}, but the model has {outcome:?}"
         ));
     }
     Ok(())
@@ -105,7 +105,7 @@ mod tests {
         Entry { format: codec::FORMAT, payload, ..entry(1, index, "") }
     }
 
-    fn answer(index: u64, revision: i64) -> Outcome {
+    fn result(index: u64, revision: i64) -> Outcome {
         let put = PutResponse { revision, prev_kv: None };
         Outcome::Written(Position::new(1, index), Ok(Response::Put(put)))
     }
@@ -118,12 +118,12 @@ mod tests {
     fn an_acknowledged_write_must_be_applied_with_the_reported_result() {
         let mut history = History::of(AcknowledgedWrites::default());
         let request = Request::Write(write(7));
-        history.rejects(&completed(&request, &answer(1, 2)));
+        history.rejects(&completed(&request, &result(1, 2)));
         let entries = [entry_of(1, write(7)), entry_of(2, write(8))];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
-        history.rejects(&completed(&request, &answer(1, 3)));
-        history.rejects(&completed(&request, &answer(2, 3)));
-        history.accepts(&completed(&request, &answer(1, 2)));
+        history.rejects(&completed(&request, &result(1, 3)));
+        history.rejects(&completed(&request, &result(2, 3)));
+        history.accepts(&completed(&request, &result(1, 2)));
         history.accepts(&Fact::Ended);
     }
 
@@ -134,15 +134,15 @@ mod tests {
         let entries = [entry_of(1, compact.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         let request = Request::Write(compact);
-        let answer = |result| Outcome::Written(Position::new(1, 1), result);
+        let result = |result| Outcome::Written(Position::new(1, 1), result);
         let done = Response::Compact(CompactResponse { revision: 1 });
-        history.rejects(&completed(&request, &answer(Ok(done))));
-        history.rejects(&completed(&request, &answer(Err(KvError::Compacted))));
-        history.accepts(&completed(&request, &answer(Err(KvError::FutureRevision))));
+        history.rejects(&completed(&request, &result(Ok(done))));
+        history.rejects(&completed(&request, &result(Err(KvError::Compacted))));
+        history.accepts(&completed(&request, &result(Err(KvError::FutureRevision))));
     }
 
     #[test]
-    fn an_answer_inside_a_transaction_must_be_that_of_the_model() {
+    fn responses_within_a_transaction_must_match_the_model() {
         let mut history = History::of(AcknowledgedWrites::default());
         let step = RequestOp::Range(RangeRequest::of(KeyRange::single("k")));
         let success = vec![RequestOp::Put(PutRequest::of("k", "7")), step];
@@ -150,14 +150,14 @@ mod tests {
         let entries = [entry_of(1, txn.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         let request = Request::Write(txn);
-        let answer = |kvs: Vec<KeyValue>| {
+        let result = |kvs: Vec<KeyValue>| {
             let found = RangeResponse { revision: 2, kvs, more: false, count: 1 };
             let put = PutResponse { revision: 2, prev_kv: None };
             let responses = vec![ResponseOp::Put(put), ResponseOp::Range(found)];
             let done = TxnResponse { revision: 2, succeeded: true, responses };
             Outcome::Written(Position::new(1, 1), Ok(Response::Txn(done)))
         };
-        history.rejects(&completed(&request, &answer(vec![])));
+        history.rejects(&completed(&request, &result(vec![])));
         let kv = KeyValue {
             key: "k".into(),
             create_revision: 2,
@@ -166,7 +166,7 @@ mod tests {
             value: "7".into(),
             lease: 0,
         };
-        history.accepts(&completed(&request, &answer(vec![kv])));
+        history.accepts(&completed(&request, &result(vec![kv])));
     }
 
     #[test]
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_reported_as_not_done_must_not_be_applied() {
+    fn a_write_reported_as_failed_must_not_be_applied() {
         let mut history = History::of(AcknowledgedWrites::default());
         let request = Request::Write(write(7));
         history.accepts(&completed(&request, &Outcome::NotWritten));

@@ -7,18 +7,18 @@ use raft_core::{
 };
 use raft_storage::LogWrite;
 
-use super::{Disk, Fact, Invariant, Known};
+use super::{Disk, Fact, Invariant, KnownState};
 
 /// The commit index "increases monotonically" within a process's lifetime, and never passes the end
 /// of the log.
 #[derive(Debug, Default)]
-pub struct CommitOrder {
+pub struct MonotonicCommit {
     /// The last commit index of each process.
     commits: BTreeMap<NodeId, Index>,
 }
 
-impl Invariant for CommitOrder {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+impl Invariant for MonotonicCommit {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let status = match fact {
             Fact::Status { status } => status,
             Fact::Booted { node, .. } => {
@@ -49,7 +49,7 @@ pub struct CommitQuorum {
 }
 
 impl Invariant for CommitQuorum {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let status = match fact {
             Fact::Status { status } => status,
             Fact::Booted { node, .. } => {
@@ -90,7 +90,7 @@ impl Invariant for CommitQuorum {
 
 /// The positions that may have been committed: the one in the leader's own term, or in any term if
 /// the leader has stepped down since the commit.
-fn possible_positions(known: &Known, status: &Status) -> Vec<Position> {
+fn possible_positions(known: &KnownState, status: &Status) -> Vec<Position> {
     let index = status.commit;
     if status.role == RoleName::Leader {
         return vec![Position { term: status.hard_state.term, index }];
@@ -105,13 +105,13 @@ fn possible_positions(known: &Known, status: &Status) -> Vec<Position> {
 /// It takes more than one missing copy to cause a wrong commit. This invariant checks each copy
 /// individually, as soon as it is counted.
 #[derive(Debug, Default)]
-pub struct CountedCopies {
+pub struct DurableMatchIndexes {
     /// Each leader's term and match indexes at its last status.
     counted: BTreeMap<NodeId, (Term, Vec<(NodeId, Index)>)>,
 }
 
-impl Invariant for CountedCopies {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+impl Invariant for DurableMatchIndexes {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
         check_own_copy(known, status)?;
         if status.role != RoleName::Leader || !self.record_counts(status) {
@@ -121,7 +121,7 @@ impl Invariant for CountedCopies {
     }
 }
 
-impl CountedCopies {
+impl DurableMatchIndexes {
     /// Records the leader's match indexes. Returns whether they changed.
     fn record_counts(&mut self, status: &Status) -> bool {
         let (term, counted) = self.counted.entry(status.id).or_default();
@@ -137,7 +137,7 @@ impl CountedCopies {
 }
 
 /// Checks that a node's disk has the entries that the node considers durable.
-fn check_own_copy(known: &Known, status: &Status) -> Result<(), String> {
+fn check_own_copy(known: &KnownState, status: &Status) -> Result<(), String> {
     let Some(disk) = known.disks.get(&status.id) else { return Ok(()) };
     let end = disk.log.last().index.min(status.last.index);
     if status.durable <= end {
@@ -154,7 +154,11 @@ fn check_own_copy(known: &Known, status: &Status) -> Result<(), String> {
 
 /// Checks that a peer has the entries up to its match index. A peer in a later term may have
 /// overwritten them since.
-fn check_copy_of_peer(known: &Known, status: &Status, peer: &PeerStatus) -> Result<(), String> {
+fn check_copy_of_peer(
+    known: &KnownState,
+    status: &Status,
+    peer: &PeerStatus,
+) -> Result<(), String> {
     let (term, matched) = (status.hard_state.term, peer.matched);
     let (Some(theirs), Some(own)) = (known.disks.get(&peer.id), known.disks.get(&status.id)) else {
         return Ok(());
@@ -201,7 +205,7 @@ pub struct Electable {
 }
 
 impl Invariant for Electable {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Booted { .. } => self.has_lost = true,
             Fact::Synced { node, group } => self.has_lost |= replaces(known, *node, group),
@@ -221,7 +225,7 @@ impl Invariant for Electable {
 
 /// The position that a leader has just committed. The term is read from its disk; an entry that is
 /// not on disk yet must be from the leader's own term.
-fn newly_committed(known: &Known, status: &Status) -> Option<Position> {
+fn newly_committed(known: &KnownState, status: &Status) -> Option<Position> {
     if status.role != RoleName::Leader || status.commit <= known.commit {
         return None;
     }
@@ -231,7 +235,7 @@ fn newly_committed(known: &Known, status: &Status) -> Option<Position> {
 }
 
 /// Whether a group of writes removes or replaces entries, other than by a purge.
-fn replaces(known: &Known, node: NodeId, group: &[LogWrite]) -> bool {
+fn replaces(known: &KnownState, node: NodeId, group: &[LogWrite]) -> bool {
     let last = known.disks.get(&node).map(|disk| disk.log.last().index).unwrap_or_default();
     group.iter().any(|write| match write {
         LogWrite::Append(entries) => entries.first().is_some_and(|first| first.index <= last),
@@ -273,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_lower_commit_index_is_rejected_except_after_a_restart() {
-        let mut history = History::of(CommitOrder::default());
+        let mut history = History::of(MonotonicCommit::default());
         let at = |commit| status(1, RoleName::Follower, 1, commit);
         history.accepts(&Fact::Status { status: &at(4) });
         history.accepts(&Fact::Status { status: &at(4) });
@@ -313,8 +317,8 @@ mod tests {
     }
 
     /// A leader with two entries, and a follower with the given writes.
-    fn copied(follower: &[LogWrite]) -> History<CountedCopies> {
-        let mut history = History::of(CountedCopies::default());
+    fn copied(follower: &[LogWrite]) -> History<DurableMatchIndexes> {
+        let mut history = History::of(DurableMatchIndexes::default());
         let log = vec![entry(1, 1, "a"), entry(2, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         history.synced(2, follower);
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counted_copy_that_is_not_on_disk_is_rejected() {
+    fn a_match_index_beyond_the_peers_disk_is_rejected() {
         let first = LogWrite::Append(vec![entry(1, 1, "a")]);
         let mut history = copied(&[vote(2, 1), first]);
         history.accepts(&Fact::Status { status: &counting(1) });
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counted_copy_of_another_entry_or_an_earlier_term_is_rejected() {
+    fn a_match_index_for_another_entry_or_an_earlier_term_is_rejected() {
         let other = LogWrite::Append(vec![entry(1, 1, "a"), entry(1, 2, "x")]);
         copied(&[vote(2, 1), other]).rejects(&Fact::Status { status: &counting(2) });
         let same = LogWrite::Append(vec![entry(1, 1, "a"), entry(2, 2, "b")]);

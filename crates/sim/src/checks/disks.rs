@@ -6,11 +6,11 @@ use raft_core::safety::hard_state_in;
 use raft_core::{Body, Index, NodeId, Term};
 use raft_storage::{LogWrite, RecoveredLog};
 
-use super::{Disk, Fact, Invariant, Known};
+use super::{Disk, Fact, Invariant, KnownState};
 
 /// After a crash, a log store holds everything that was synced, plus a possibly empty prefix of the
 /// group in flight. This is the contract of [`LogStore::write`](raft_storage::LogStore::write).
-pub fn disk_keeps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn synced_writes_survive(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
     let is_found = |disk: &Disk| disk.hard_state == found.hard_state && disk.log == found.log;
@@ -49,7 +49,7 @@ fn one_by_one(group: &[LogWrite]) -> impl Iterator<Item = LogWrite> {
 /// No entry reaches the disk before its term does: hard state and log form one ordered stream of
 /// writes. Otherwise a crash could leave a node with entries from a term in which it can vote
 /// again.
-pub fn terms_before_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn terms_before_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Synced { node, group } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
     let mut hard_state = disk.hard_state;
@@ -72,7 +72,7 @@ pub fn terms_before_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String
 
 /// Anything a message promises is durable on the sender before it is sent ("updated on stable
 /// storage before responding to RPCs").
-pub fn durable_promises(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn durable_promises(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else {
         return Err(format!("{message} comes from a node that never started"));
@@ -111,7 +111,7 @@ pub struct KeptPromises {
 }
 
 impl Invariant for KeptPromises {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::Sent { message } => {
                 if let Some(matched) = acknowledged(&message.body) {
@@ -179,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_finds_less_than_was_synced_is_rejected() {
-        let mut history = History::of(disk_keeps);
+    fn losing_synced_writes_in_a_restart_is_rejected() {
+        let mut history = History::of(synced_writes_survive);
         let append = |count| {
             let entries = [entry(1, 1, "a"), entry(1, 2, "b")];
             LogWrite::Append(entries[..count].to_vec())
@@ -195,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_may_leave_the_first_part_of_a_group() {
+    fn a_crash_may_leave_a_prefix_of_a_group() {
         let group = [vote(1, 2), LogWrite::Append(vec![entry(1, 1, "a"), entry(1, 2, "b")])];
         let begin = || {
-            let mut history = History::of(disk_keeps);
+            let mut history = History::of(synced_writes_survive);
             history.accepts(&Fact::Writing { node: N1, group: &group });
             history
         };

@@ -6,14 +6,14 @@ use raft_core::safety::{Leaders, Votes, hard_state_in};
 use raft_core::{NodeId, RoleName, Term};
 use raft_storage::LogWrite;
 
-use super::{Fact, Invariant, Known, leader_in};
+use super::{Fact, Invariant, KnownState, leader_in};
 
 /// A term has at most one leader. Any node that sends a leader-only message counts as a leader.
 #[derive(Debug, Default)]
 pub struct ElectionSafety(Leaders);
 
 impl Invariant for ElectionSafety {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         leader_in(fact).map_or(Ok(()), |(term, node)| self.0.report(term, node))
     }
 }
@@ -24,7 +24,7 @@ impl Invariant for ElectionSafety {
 pub struct OneVote(Votes);
 
 impl Invariant for OneVote {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::Sent { message } => hard_state_in(message)
                 .map_or(Ok(()), |hard_state| self.0.report(message.from, hard_state)),
@@ -58,7 +58,7 @@ pub struct ElectionQuorum {
 }
 
 impl Invariant for ElectionQuorum {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
         let (leader, term) = (status.id, status.hard_state.term);
         if status.role != RoleName::Leader || !self.counted.insert((term, leader)) {
@@ -86,7 +86,7 @@ impl Invariant for ElectionQuorum {
 /// A leader that is not a voter in the committed membership steps down ("the leader steps down once
 /// it has committed" the configuration that it is not part of). Otherwise it would keep leading a
 /// cluster that it has left.
-pub fn voteless_leaders(_: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn non_voter_steps_down(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let is_committed = status.commit >= status.membership_index;
     if status.role != RoleName::Leader || !is_committed || status.membership.is_voter(status.id) {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_or_term_on_disk_that_goes_back_is_rejected() {
+    fn a_hard_state_that_regresses_is_rejected() {
         let mut history = History::of(OneVote::default());
         let without_vote = |term| LogWrite::HardState(HardState { term: Term(term), vote: None });
         history.synced(1, &[without_vote(2), vote(2, 3)]);
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_vote_is_rejected_once_its_removal_is_committed() {
-        let mut history = History::of(voteless_leaders);
+        let mut history = History::of(non_voter_steps_down);
         let leaves = Status { membership_index: Index(5), ..status(4, RoleName::Leader, 2, 4) };
         history.accepts(&Fact::Status { status: &leaves });
         let left = Status { commit: Index(5), ..leaves.clone() };

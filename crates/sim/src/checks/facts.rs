@@ -14,7 +14,7 @@ use raft_core::{
 use raft_storage::{LogWrite, RecoveredLog};
 
 use super::{leader_in, revision_of};
-use crate::admin::AdminAnswer;
+use crate::admin::AdminResponse;
 use crate::workload::{OpId, Outcome, Request, Tag, tag_of};
 
 /// An event that was observed on a disk, on the network or at a client.
@@ -156,11 +156,11 @@ pub enum Fact<'a> {
         is_up_to_date: bool,
     },
     /// An operator got the response to a request.
-    OperatorAnswered {
+    AdminResponded {
         /// The node that responded.
         node: NodeId,
         /// The response.
-        answer: &'a AdminAnswer,
+        response: &'a AdminResponse,
     },
     /// The run is over, and nothing is in flight.
     Ended,
@@ -168,7 +168,7 @@ pub enum Fact<'a> {
 
 /// The global state accumulated from all facts so far.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct KnownState {
     /// All entries that were applied anywhere.
     pub committed: Committed,
     /// The applied memberships, by index. The initial membership is at index 0.
@@ -191,7 +191,7 @@ pub struct Known {
     pub leaders: BTreeSet<(Term, NodeId)>,
     /// The highest revision that any client has seen.
     pub seen_revision: i64,
-    /// For each request in flight, the value of [`Known::seen_revision`] when it was sent.
+    /// For each request in flight, the value of [`KnownState::seen_revision`] when it was sent.
     pub min_revisions: BTreeMap<OpId, i64>,
 }
 
@@ -235,7 +235,7 @@ impl Disk {
     }
 }
 
-impl Known {
+impl KnownState {
     /// Records a fact that passed all checks.
     pub fn learn(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         self.leaders.extend(leader_in(fact));
@@ -284,7 +284,7 @@ impl Known {
             | Fact::Watched { .. }
             | Fact::WatchProgressed { .. }
             | Fact::WatchCompacted { .. }
-            | Fact::OperatorAnswered { .. }
+            | Fact::AdminResponded { .. }
             | Fact::Ended => {}
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raft_core::{Index, Time};
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 
 /// Tracks the promises made to clients, and the leases that have expired.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Expired {
 }
 
 impl Invariant for LeasePromises {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::LeasePromised { lease, granted_at, until } => {
                 if let Some(expired) = self.expired.get(&lease)
@@ -43,7 +43,7 @@ impl Invariant for LeasePromises {
                 {
                     let Expired { index, at, .. } = expired;
                     return Err(format!(
-                        "lease {lease} was renewed until {until}, but entry {index} had ended it at \
+                        "lease {lease} was renewed until {until}, but entry {index} expired it at \
                          {at}"
                     ));
                 }
@@ -56,7 +56,7 @@ impl Invariant for LeasePromises {
                     && expired.breaks(*granted_at, *until)
                 {
                     return Err(format!(
-                        "entry {index} ended lease {lease} at {at}, but it was promised until {until}"
+                        "entry {index} expired lease {lease} at {at}, though promised until {until}"
                     ));
                 }
                 self.expired.insert(lease, expired);

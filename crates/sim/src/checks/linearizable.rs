@@ -13,12 +13,12 @@ use kv_statemachine::{
     RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
 };
 
-use super::{Fact, Invariant, Known, revision_of};
+use super::{Fact, Invariant, KnownState, revision_of};
 use crate::linearizability::{Action, Operation, check};
 use crate::workload::{AFTER_ALL_KEYS, OpId, Outcome, Request, tag_of_value};
 
 /// Compares each response with the model.
-pub fn linearizable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn linearizable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Completed { op, request, outcome } = fact else { return Ok(()) };
     // A serializable read may return any earlier state.
     let is_local = matches!(request, Request::LocalRead(_));
@@ -48,7 +48,11 @@ pub fn linearizable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
     }
 }
 
-fn check_found(known: &Known, range: &RangeRequest, found: &RangeResponse) -> Result<(), String> {
+fn check_found(
+    known: &KnownState,
+    range: &RangeRequest,
+    found: &RangeResponse,
+) -> Result<(), String> {
     let expected = known.model.read_at(range, found.revision);
     if *found == expected {
         return Ok(());
@@ -68,7 +72,7 @@ fn check_found(known: &Known, range: &RangeRequest, found: &RangeResponse) -> Re
 }
 
 fn check_rejected(
-    known: &Known,
+    known: &KnownState,
     range: &RangeRequest,
     error: KvError,
     min_revision: i64,
@@ -94,11 +98,11 @@ pub struct LinearizableKeys {
     began: BTreeMap<OpId, u64>,
     history: Vec<Operation<Bytes, u64>>,
     /// The indeterminate range deletes: the first key and the invocation time of each.
-    unanswered_range_deletions: Vec<(Bytes, u64)>,
+    indeterminate_range_deletes: Vec<(Bytes, u64)>,
 }
 
 impl Invariant for LinearizableKeys {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Invoked { op, .. } => {
                 self.time += 1;
@@ -113,7 +117,7 @@ impl Invariant for LinearizableKeys {
                 Ok(())
             }
             Fact::Ended => {
-                self.add_unanswered_range_deletions();
+                self.add_indeterminate_range_deletes();
                 check(std::mem::take(&mut self.history)).map_err(|wrong| wrong.to_string())
             }
             _ => Ok(()),
@@ -137,7 +141,7 @@ impl LinearizableKeys {
         if let (Request::Write(Write::DeleteRange(delete)), None) = (request, ended)
             && deletes_range(delete)
         {
-            self.unanswered_range_deletions.push((delete.range.key.clone(), began));
+            self.indeterminate_range_deletes.push((delete.range.key.clone(), began));
             return;
         }
         let actions = match (request, outcome) {
@@ -156,9 +160,9 @@ impl LinearizableKeys {
 
     /// An indeterminate range delete may have deleted any key in its range, including keys that
     /// were written later.
-    fn add_unanswered_range_deletions(&mut self) {
+    fn add_indeterminate_range_deletes(&mut self) {
         let keys: BTreeSet<Bytes> = self.history.iter().map(|done| done.key.clone()).collect();
-        for (from, began) in std::mem::take(&mut self.unanswered_range_deletions) {
+        for (from, began) in std::mem::take(&mut self.indeterminate_range_deletes) {
             let deletion = |key: &Bytes| Operation {
                 key: key.clone(),
                 began,
@@ -207,11 +211,11 @@ fn steps(txn: &TxnRequest, done: Option<&TxnResponse>) -> Vec<(Bytes, Action<u64
         return txn.success.iter().chain(&txn.failure).flat_map(|op| step(op, None)).collect();
     };
     let branch = if done.succeeded { &txn.success } else { &txn.failure };
-    branch.iter().zip(&done.responses).flat_map(|(op, answer)| step(op, Some(answer))).collect()
+    branch.iter().zip(&done.responses).flat_map(|(op, response)| step(op, Some(response))).collect()
 }
 
-fn step(op: &RequestOp, answer: Option<&ResponseOp>) -> Vec<(Bytes, Action<u64>)> {
-    match (op, answer) {
+fn step(op: &RequestOp, response: Option<&ResponseOp>) -> Vec<(Bytes, Action<u64>)> {
+    match (op, response) {
         // This put keeps the current value.
         (RequestOp::Put(put), _) if put.ignore_value => Vec::new(),
         (RequestOp::Put(put), _) => vec![(put.key.clone(), Action::Write(number(&put.value)))],
@@ -262,10 +266,10 @@ mod tests {
     }
 
     fn found(revision: i64, version: i64) -> Outcome {
-        answer(revision, version, false, 1)
+        response(revision, version, false, 1)
     }
 
-    fn answer(revision: i64, version: i64, more: bool, count: i64) -> Outcome {
+    fn response(revision: i64, version: i64, more: bool, count: i64) -> Outcome {
         let kv = KeyValue {
             key: Bytes::from_static(b"k"),
             create_revision: 2,
@@ -314,9 +318,9 @@ mod tests {
         let read = Request::Read(RangeRequest::of(KeyRange::single("k")));
         history.rejects(&completed(1, &read, &found(3, 1)));
         history.rejects(&completed(1, &read, &found(4, 2)));
-        history.rejects(&completed(1, &read, &answer(3, 2, false, 2)));
-        history.rejects(&completed(1, &read, &answer(3, 2, true, 1)));
-        history.accepts(&completed(1, &read, &answer(3, 2, false, 1)));
+        history.rejects(&completed(1, &read, &response(3, 2, false, 2)));
+        history.rejects(&completed(1, &read, &response(3, 2, true, 1)));
+        history.accepts(&completed(1, &read, &response(3, 2, false, 1)));
         let rejected = Outcome::Read(Err(KvError::Compacted));
         history.rejects(&completed(1, &read, &rejected));
     }

@@ -6,7 +6,7 @@ use raft_core::safety::Entries;
 use raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
 use raft_storage::LogWrite;
 
-use super::{Disk, Fact, Invariant, Known};
+use super::{Disk, Fact, Invariant, KnownState};
 
 /// If two logs have an entry with the same index and term, they are identical up to that entry.
 /// Checked for every entry that is written.
@@ -14,7 +14,7 @@ use super::{Disk, Fact, Invariant, Known};
 pub struct LogMatching(Entries);
 
 impl Invariant for LogMatching {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Writing { node, group } = fact else { return Ok(()) };
         if !group.iter().any(|write| matches!(write, LogWrite::Append(_))) {
             return Ok(());
@@ -53,7 +53,7 @@ pub struct LeaderAppendOnly {
 }
 
 impl Invariant for LeaderAppendOnly {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::Booted { node, .. } => {
                 self.leaders.remove(&node);
@@ -129,7 +129,7 @@ pub struct LeaderCompleteness {
 }
 
 impl Invariant for LeaderCompleteness {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
         let (leader, term) = (status.id, status.hard_state.term);
         if status.role != RoleName::Leader || !self.seen.insert((term, leader)) {
@@ -146,7 +146,7 @@ impl Invariant for LeaderCompleteness {
 ///
 /// A leader overwrites nothing, and all earlier overwrites are durable, so messages are compared
 /// with the log on disk, as far as that log goes.
-pub fn own_entries(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn own_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Body::Append { prev, entries, .. } = &message.body else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else { return Ok(()) };
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_end_is_accepted() {
+    fn an_overwritten_suffix_is_accepted() {
         let mut history = History::of(LogMatching::default());
         write(&mut history, 1, vec![entry(1, 1, "a"), entry(1, 2, "b")]);
         write(&mut history, 1, vec![entry(2, 2, "c")]);

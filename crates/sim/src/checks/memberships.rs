@@ -3,13 +3,13 @@
 use raft_core::{Entry, EntryKind, LogSummary, Membership, NodeId, Status};
 use raft_storage::LogWrite;
 
-use super::{Disk, Fact, Known};
+use super::{Disk, Fact, KnownState};
 
 /// The active membership comes from the last membership entry in the log, or else from the snapshot
 /// that precedes the log ("a server always uses the latest configuration in its log, regardless of
 /// whether the entry is committed"). A node is compared with its disk whenever it has no writes in
 /// flight.
-pub fn membership_in_force(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn active_membership(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&status.id) else { return Ok(()) };
     if !is_all_written(status, disk) || disk.log.membership() == &status.membership {
@@ -32,7 +32,7 @@ fn is_all_written(status: &Status, disk: &Disk) -> bool {
 }
 
 /// Two consecutive memberships in a log always have overlapping quorums.
-pub fn membership_steps(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn membership_steps(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let Some(before) = log.meta_at(entry.index.prev()) else { return Ok(()) };
         let (at, before) = (entry.position(), before.membership);
@@ -69,7 +69,7 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
 /// Until then it does not know what is committed, and an earlier leader may have left another
 /// change in some logs. The quorums of the two changes may not overlap, and both could be committed
 /// ("bug in single-server membership changes").
-pub fn changes_after_commit(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn changes_after_commit(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let (at, term) = (entry.position(), entry.term);
         let end = known.commit.min(entry.index.prev());
@@ -87,7 +87,7 @@ pub fn changes_after_commit(known: &Known, fact: &Fact<'_>) -> Result<(), String
 
 /// Checks each membership entry that a node has written against the log that precedes it.
 fn check_each_change(
-    known: &Known,
+    known: &KnownState,
     fact: &Fact<'_>,
     check: impl Fn(NodeId, &LogSummary, &Entry) -> Result<(), String>,
 ) -> Result<(), String> {
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_membership_that_is_not_in_the_log_is_rejected() {
         let pair = of(&[1, 2]);
-        let mut history = History::of(membership_in_force);
+        let mut history = History::of(active_membership);
         history.synced(1, &[vote(1, 1)]);
         history.synced(1, &append(1, 1, &pair));
         let stale = Status { durable: Index(1), ..status(1, RoleName::Follower, 1, 1) };

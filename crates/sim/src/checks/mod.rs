@@ -1,14 +1,14 @@
 //! The safety invariants, which are checked continuously during every run.
 //!
 //! ```text
-//!  disks, network, clients ── Fact ──▶ each Invariant (with the Known before it)
-//!                                  └─▶ Known, for the next fact
+//!  disks, network, clients ── Fact ──▶ each Invariant (with the KnownState so far)
+//!                                  └─▶ KnownState, for the next fact
 //! ```
 //!
-//! Every [`Invariant`] receives each [`Fact`], along with the [`Known`] accumulated from earlier
-//! facts. Facts are observed from outside the nodes: what is on disk, what was sent, what was
-//! applied, and which response a client got. Only the core's status (term, role, commit index and
-//! so on) is self-reported. Most invariants cite their source in their name.
+//! Every [`Invariant`] receives each [`Fact`], along with the [`KnownState`] accumulated from
+//! earlier facts. Facts are observed from outside the nodes: what is on disk, what was sent, what
+//! was applied, and which response a client got. Only the core's status (term, role, commit index
+//! and so on) is self-reported. Most invariants cite their source in their name.
 //!
 //! Checks shared with the golden scripts and the model checker are in [`raft_core::safety`].
 
@@ -35,7 +35,7 @@ use raft_core::{Body, NodeId, RoleName, Term};
 
 use crate::workload::Outcome;
 
-pub use facts::{Applied, Disk, Fact, Known};
+pub use facts::{Applied, Disk, Fact, KnownState};
 
 /// The names of the properties, each with its source.
 pub(crate) mod property {
@@ -45,18 +45,18 @@ pub(crate) mod property {
         "memberships change after a commit of the leader's term (Ongaro, raft-dev 2015)";
     pub const COMMIT_QUORUM: &str =
         "commits have a quorum of durable copies (Raft paper, sections 5.4.2 and 6)";
-    pub const COMMIT_ORDER: &str = "the commit index never goes back (Raft paper, figure 2)";
+    pub const MONOTONIC_COMMIT: &str = "the commit index never goes back (Raft paper, figure 2)";
     pub const LEADER_COMPLETENESS: &str = "leader completeness (Raft paper, figure 3)";
-    pub const COUNTED_COPIES: &str =
+    pub const DURABLE_MATCH_INDEXES: &str =
         "copies that a leader counts are on disk (Raft paper, figure 2)";
-    pub const DISK_KEEPS: &str = "a disk keeps what was synced";
+    pub const SYNCED_WRITES_SURVIVE: &str = "a disk keeps what was synced";
     pub const LINEARIZABLE_KEYS: &str = "each key is linearizable (Herlihy and Wing, 1990)";
     pub const ELECTABLE: &str =
         "a node that lacks committed entries cannot be elected (Raft paper, section 5.4)";
     pub const ELECTION_QUORUM: &str =
         "leaders have a quorum of durable votes (Raft paper, sections 5.2 and 6)";
     pub const EQUAL_HASHES: &str = "equal states after equal logs";
-    pub const MEMBERSHIP_IN_FORCE: &str =
+    pub const ACTIVE_MEMBERSHIP: &str =
         "the membership in force is the last one in the log (Raft paper, section 6)";
     pub const KEPT_PROMISES: &str =
         "entries acknowledged in a term are kept in that term (Raft paper, section 5.3)";
@@ -84,7 +84,7 @@ pub(crate) mod property {
         "membership changes reported as done are committed (thesis, section 4.1)";
     pub const REPORTED_TRANSFERS: &str =
         "leadership transfers reported as done made the node a leader (thesis, section 3.10)";
-    pub const VOTELESS_LEADERS: &str =
+    pub const NON_VOTER_STEPS_DOWN: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
     pub const PERMITTED: &str = "users do and read only what is permitted at that place in the log";
     pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
@@ -97,11 +97,11 @@ pub trait Invariant: Send {
     /// # Errors
     ///
     /// A description of the violation.
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String>;
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String>;
 }
 
-impl<F: FnMut(&Known, &Fact<'_>) -> Result<(), String> + Send> Invariant for F {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+impl<F: FnMut(&KnownState, &Fact<'_>) -> Result<(), String> + Send> Invariant for F {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         self(known, fact)
     }
 }
@@ -123,7 +123,7 @@ impl fmt::Display for Violation {
 
 /// All invariants of a run.
 pub struct Checks {
-    known: Known,
+    known: KnownState,
     /// The invariants, with their names.
     invariants: Vec<(&'static str, Box<dyn Invariant>)>,
 }
@@ -131,13 +131,13 @@ pub struct Checks {
 impl Default for Checks {
     fn default() -> Checks {
         let invariants: Vec<(&'static str, Box<dyn Invariant>)> = vec![
-            (property::DISK_KEEPS, Box::new(disks::disk_keeps)),
+            (property::SYNCED_WRITES_SURVIVE, Box::new(disks::synced_writes_survive)),
             (property::ELECTION_SAFETY, Box::new(elections::ElectionSafety::default())),
             (property::PERMITTED, Box::new(permissions::permitted)),
             (property::ONE_VOTE, Box::new(elections::OneVote::default())),
             (property::DURABLE_PROMISES, Box::new(disks::durable_promises)),
             (property::KEPT_PROMISES, Box::new(disks::KeptPromises::default())),
-            (property::COUNTED_COPIES, Box::new(commits::CountedCopies::default())),
+            (property::DURABLE_MATCH_INDEXES, Box::new(commits::DurableMatchIndexes::default())),
             (property::ELECTION_QUORUM, Box::new(elections::ElectionQuorum::default())),
             (property::LEADER_APPEND_ONLY, Box::new(logs::LeaderAppendOnly::default())),
             (property::LEADER_COMPLETENESS, Box::new(logs::LeaderCompleteness::default())),
@@ -145,12 +145,12 @@ impl Default for Checks {
             (property::LOG_MATCHING, Box::new(logs::LogMatching::default())),
             (property::MEMBERSHIP_STEPS, Box::new(memberships::membership_steps)),
             (property::CHANGES_AFTER_COMMIT, Box::new(memberships::changes_after_commit)),
-            (property::MEMBERSHIP_IN_FORCE, Box::new(memberships::membership_in_force)),
-            (property::VOTELESS_LEADERS, Box::new(elections::voteless_leaders)),
+            (property::ACTIVE_MEMBERSHIP, Box::new(memberships::active_membership)),
+            (property::NON_VOTER_STEPS_DOWN, Box::new(elections::non_voter_steps_down)),
             (property::TERMS_BEFORE_ENTRIES, Box::new(disks::terms_before_entries)),
             (property::REPORTED_CHANGES, Box::new(operators::reported_changes)),
             (property::REPORTED_TRANSFERS, Box::new(operators::reported_transfers)),
-            (property::COMMIT_ORDER, Box::new(commits::CommitOrder::default())),
+            (property::MONOTONIC_COMMIT, Box::new(commits::MonotonicCommit::default())),
             (property::COMMIT_QUORUM, Box::new(commits::CommitQuorum::default())),
             (property::ELECTABLE, Box::new(commits::Electable::default())),
             (property::STATE_MACHINE_SAFETY, Box::new(states::StateMachineSafety::default())),
@@ -169,7 +169,7 @@ impl Default for Checks {
             (property::LINEARIZABLE, Box::new(linearizable::linearizable)),
             (property::LINEARIZABLE_KEYS, Box::new(linearizable::LinearizableKeys::default())),
         ];
-        Checks { known: Known::default(), invariants }
+        Checks { known: KnownState::default(), invariants }
     }
 }
 
@@ -202,7 +202,7 @@ impl Checks {
     }
 
     /// The state accumulated from the facts so far.
-    pub fn known(&self) -> &Known {
+    pub fn known(&self) -> &KnownState {
         &self.known
     }
 }

@@ -12,7 +12,7 @@ use kv_statemachine::{
     SortTarget, TxnRequest, TxnResponse,
 };
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 use crate::workload::{Outcome, Request, Tag, tag_of};
 
 /// The versions and revisions seen in responses so far.
@@ -25,7 +25,7 @@ pub struct Mvcc {
 }
 
 impl Invariant for Mvcc {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Completed {
                 request: Request::Read(range),
@@ -114,7 +114,7 @@ impl Mvcc {
                 self.check_versions(&done.prev_kvs, done.revision)
             }
             (RequestOp::Txn(txn), ResponseOp::Txn(done)) => self.check_txn(txn, done),
-            (step, answer) => Err(format!("{step:?} got the response {answer:?}")),
+            (step, response) => Err(format!("{step:?} got the response {response:?}")),
         })
     }
 
@@ -308,12 +308,12 @@ mod tests {
     }
 
     #[test]
-    fn each_step_of_a_transaction_needs_the_right_kind_of_answer() {
+    fn each_transaction_op_needs_a_response_of_its_kind() {
         let mut history = History::of(Mvcc::default());
         let step = RequestOp::Range(RangeRequest::of(KeyRange::single("a")));
         let inner = TxnRequest { success: vec![step], ..TxnRequest::default() };
         let txn = TxnRequest { success: vec![RequestOp::Txn(inner)], ..TxnRequest::default() };
-        let answered = |responses: Vec<ResponseOp>| {
+        let with_responses = |responses: Vec<ResponseOp>| {
             let inner = TxnResponse { revision: 0, succeeded: true, responses };
             let responses = vec![ResponseOp::Txn(inner)];
             let done = TxnResponse { revision: 5, succeeded: true, responses };
@@ -324,11 +324,11 @@ mod tests {
             let kvs = vec![version];
             ResponseOp::Range(RangeResponse { revision: 5, kvs, more: false, count: 1 })
         };
-        check(&mut history, &answered(vec![found(kv("a", 2, 4, 2))]), true);
-        check(&mut history, &answered(vec![found(kv("a", 2, 4, 3))]), false);
-        check(&mut history, &answered(vec![]), false);
+        check(&mut history, &with_responses(vec![found(kv("a", 2, 4, 2))]), true);
+        check(&mut history, &with_responses(vec![found(kv("a", 2, 4, 3))]), false);
+        check(&mut history, &with_responses(vec![]), false);
         let wrote = ResponseOp::Put(PutResponse { revision: 5, prev_kv: None });
-        check(&mut history, &answered(vec![wrote]), false);
+        check(&mut history, &with_responses(vec![wrote]), false);
     }
 
     #[test]

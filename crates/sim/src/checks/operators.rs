@@ -3,23 +3,23 @@
 use raft_core::{Change, NodeId, Position, Term};
 use raft_driver::request::Done;
 
-use super::{Fact, Known};
-use crate::admin::{AdminAnswer, AdminRequest};
+use super::{Fact, KnownState};
+use crate::admin::{AdminRequest, AdminResponse};
 
 /// A membership change that is reported as successful is committed and matches the request. An
 /// uncommitted change could still be lost.
-pub fn reported_changes(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
-    let Fact::OperatorAnswered { node, answer } = fact else { return Ok(()) };
-    let AdminRequest::Change(change) = &answer.request else { return Ok(()) };
-    let checked = match &answer.result {
+pub fn reported_changes(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+    let Fact::AdminResponded { node, response } = fact else { return Ok(()) };
+    let AdminRequest::Change(change) = &response.request else { return Ok(()) };
+    let checked = match &response.result {
         Ok(Done::Changed(at)) => check_is_committed(known, change, *at),
         Ok(_) => Err("not a response to a membership change".to_owned()),
         Err(_) => Ok(()),
     };
-    checked.map_err(|why| format!("{node} responded \"{answer}\": {why}"))
+    checked.map_err(|why| format!("{node} responded \"{response}\": {why}"))
 }
 
-fn check_is_committed(known: &Known, change: &Change, at: Position) -> Result<(), String> {
+fn check_is_committed(known: &KnownState, change: &Change, at: Position) -> Result<(), String> {
     match known.committed.at(at.index) {
         Some(entry) if entry.position() == at => {}
         Some(entry) => return Err(format!("{} was applied there", entry.position())),
@@ -36,15 +36,15 @@ fn check_is_committed(known: &Known, change: &Change, at: Position) -> Result<()
 }
 
 /// The node that a successful leader transfer names did become the leader after the request.
-pub fn reported_transfers(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
-    let Fact::OperatorAnswered { node, answer } = fact else { return Ok(()) };
-    check_has_led(known, *node, answer)
-        .map_err(|why| format!("{node} responded \"{answer}\": {why}"))
+pub fn reported_transfers(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+    let Fact::AdminResponded { node, response } = fact else { return Ok(()) };
+    check_has_led(known, *node, response)
+        .map_err(|why| format!("{node} responded \"{response}\": {why}"))
 }
 
-fn check_has_led(known: &Known, node: NodeId, answer: &AdminAnswer) -> Result<(), String> {
-    let AdminRequest::Transfer(wanted) = answer.request else { return Ok(()) };
-    let successor = match answer.result {
+fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> Result<(), String> {
+    let AdminRequest::Transfer(wanted) = response.request else { return Ok(()) };
+    let successor = match response.result {
         Ok(Done::Transferred(successor)) => successor,
         Ok(_) => return Err("not a response to a leader transfer".to_owned()),
         Err(_) => return Ok(()),
@@ -54,7 +54,7 @@ fn check_has_led(known: &Known, node: NodeId, answer: &AdminAnswer) -> Result<()
     }
     // The node that got the request leads in the request's term or a later one, so its successor
     // must lead in a term after the request's.
-    let first = Term(answer.request_term.0 + 1);
+    let first = Term(response.request_term.0 + 1);
     let now = known.terms.get(&node).copied().unwrap_or_default();
     let mut since = known.leaders.range((first, NodeId(0))..=(now, NodeId(u64::MAX)));
     match since.any(|(_, leader)| *leader == successor) {
@@ -79,9 +79,9 @@ mod tests {
         Change::Steps { steps, leave: Leave::Auto }
     }
 
-    fn changed(change: Change, at: Position) -> AdminAnswer {
+    fn changed(change: Change, at: Position) -> AdminResponse {
         let request = AdminRequest::Change(change);
-        AdminAnswer { request, request_term: Term(1), result: Ok(Done::Changed(at)) }
+        AdminResponse { request, request_term: Term(1), result: Ok(Done::Changed(at)) }
     }
 
     /// A command, followed by the addition of node 4.
@@ -94,11 +94,11 @@ mod tests {
     fn a_change_may_be_reported_only_after_its_commit() {
         let mut history = History::of(reported_changes);
         let [command, change] = log();
-        let answer = &changed(adding(4), change.position());
+        let response = &changed(adding(4), change.position());
         history.accepts(&Fact::Applying { node: N1, entries: &[command] });
-        history.rejects(&Fact::OperatorAnswered { node: N1, answer });
+        history.rejects(&Fact::AdminResponded { node: N1, response });
         history.accepts(&Fact::Applying { node: N1, entries: &[change] });
-        history.accepts(&Fact::OperatorAnswered { node: N1, answer });
+        history.accepts(&Fact::AdminResponded { node: N1, response });
     }
 
     #[test]
@@ -109,20 +109,20 @@ mod tests {
             changed(adding(5), Position::new(1, 2)),
             changed(adding(4), Position::new(2, 2)),
             changed(adding(4), Position::new(1, 1)),
-            AdminAnswer {
+            AdminResponse {
                 result: Ok(Done::Transferred(NodeId(2))),
                 ..changed(adding(4), Position::new(1, 2))
             },
         ];
-        for answer in &others {
-            history.rejects(&Fact::OperatorAnswered { node: N1, answer });
+        for response in &others {
+            history.rejects(&Fact::AdminResponded { node: N1, response });
         }
     }
 
-    fn transferred(wanted: Option<u64>, successor: u64) -> AdminAnswer {
+    fn transferred(wanted: Option<u64>, successor: u64) -> AdminResponse {
         let request = AdminRequest::Transfer(wanted.map(NodeId));
         let result = Ok(Done::Transferred(NodeId(successor)));
-        AdminAnswer { request, request_term: Term(2), result }
+        AdminResponse { request, request_term: Term(2), result }
     }
 
     /// Node 2 led in term 1, and node 1 in term 2.
@@ -137,18 +137,18 @@ mod tests {
     #[test]
     fn the_new_leader_must_have_led_since_the_request() {
         let mut history = two_leaders();
-        history.rejects(&Fact::OperatorAnswered { node: N1, answer: &transferred(None, 2) });
+        history.rejects(&Fact::AdminResponded { node: N1, response: &transferred(None, 2) });
         let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(0), keep_log_from: None };
         history.accepts(&Fact::Sent { message: &message(2, 1, 3, heartbeat) });
-        history.accepts(&Fact::OperatorAnswered { node: N1, answer: &transferred(None, 2) });
-        history.accepts(&Fact::OperatorAnswered { node: N1, answer: &transferred(Some(2), 2) });
+        history.accepts(&Fact::AdminResponded { node: N1, response: &transferred(None, 2) });
+        history.accepts(&Fact::AdminResponded { node: N1, response: &transferred(Some(2), 2) });
     }
 
     #[test]
     fn the_new_leader_must_be_the_requested_one() {
         let mut history = two_leaders();
         history.accepts(&Fact::Status { status: &status(2, RoleName::Leader, 3, 0) });
-        history.rejects(&Fact::OperatorAnswered { node: N1, answer: &transferred(Some(3), 2) });
-        history.rejects(&Fact::OperatorAnswered { node: NodeId(2), answer: &transferred(None, 2) });
+        history.rejects(&Fact::AdminResponded { node: N1, response: &transferred(Some(3), 2) });
+        history.rejects(&Fact::AdminResponded { node: NodeId(2), response: &transferred(None, 2) });
     }
 }

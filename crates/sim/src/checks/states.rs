@@ -6,7 +6,7 @@ use kv_statemachine::StateHash;
 use raft_core::safety::Committed;
 use raft_core::{Entry, Index, NodeId, SnapshotMeta};
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 
 /// All nodes apply the same entry at an index, in order and without gaps. A snapshot replaces all
 /// entries up to its position, and holds the last membership among them.
@@ -19,7 +19,7 @@ pub struct StateMachineSafety {
 }
 
 impl Invariant for StateMachineSafety {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::Booted { node, .. } => {
                 self.applied.remove(&node);
@@ -48,7 +48,7 @@ impl StateMachineSafety {
         Ok(())
     }
 
-    fn check_snapshot(&self, known: &Known, meta: &SnapshotMeta) -> Result<(), String> {
+    fn check_snapshot(&self, known: &KnownState, meta: &SnapshotMeta) -> Result<(), String> {
         let index = meta.position.index;
         match self.committed.at(index) {
             _ if index == Index::ZERO => return Ok(()),
@@ -66,7 +66,7 @@ impl StateMachineSafety {
 /// Applied entries are on the node's own disk. Otherwise a crash could leave the state ahead of the
 /// log. Entries before the start of the log are exempt: a snapshot covers them and will replace the
 /// state.
-pub fn applied_is_durable(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn applied_is_durable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Applying { node, entries } = fact else { return Ok(()) };
     let (Some(last), Some(disk)) = (entries.last(), known.disks.get(node)) else {
         return Ok(());
@@ -80,7 +80,7 @@ pub fn applied_is_durable(known: &Known, fact: &Fact<'_>) -> Result<(), String> 
 
 /// The log is purged only up to what both the durable state and a complete snapshot contain.
 /// Later entries exist only in the log.
-pub fn purge_bound(_: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn purge_bound(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Purging { node, last, durable, snapshot } = fact else { return Ok(()) };
     if last <= durable.min(snapshot) {
         return Ok(());
@@ -99,7 +99,7 @@ pub struct EqualHashes {
 }
 
 impl Invariant for EqualHashes {
-    fn check(&mut self, _: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Hashed { node, index, hash } = fact else { return Ok(()) };
         let (first, other) = *self.hashes.entry(*index).or_insert((*hash, *node));
         if first == *hash {

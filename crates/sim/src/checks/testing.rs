@@ -7,18 +7,18 @@ use raft_core::{
 };
 use raft_storage::{LogWrite, RecoveredLog};
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 
 /// Feeds facts to one invariant.
 pub struct History<I> {
-    pub known: Known,
+    pub known: KnownState,
     pub invariant: I,
 }
 
 impl<I: Invariant> History<I> {
     /// Three nodes that have started with empty logs.
     pub fn of(invariant: I) -> History<I> {
-        let mut history = History { known: Known::default(), invariant };
+        let mut history = History { known: KnownState::default(), invariant };
         for id in 1..=3 {
             history.accepts(&Fact::Booted { node: NodeId(id), found: &fresh() });
         }

@@ -9,7 +9,7 @@ use kv_statemachine::KeyValue;
 use kv_statemachine::testing::model::{Change, Model};
 use kv_statemachine::watch::{Event, EventKind, WatchRequest};
 
-use super::{Fact, Invariant, Known};
+use super::{Fact, Invariant, KnownState};
 
 /// The changes that a watch must deliver for `revisions`, in order.
 pub fn changes<'a>(
@@ -32,7 +32,7 @@ pub struct WatchedEvents {
 }
 
 impl Invariant for WatchedEvents {
-    fn check(&mut self, known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Watched { watch, request, revision, events } = *fact else { return Ok(()) };
         let next = self.next.entry(watch).or_insert(request.start_revision);
         if let Some(event) = events.iter().find(|event| event.kv.mod_revision < *next) {
@@ -70,7 +70,7 @@ impl Invariant for WatchedEvents {
 }
 
 /// Whether an event describes a change. `prev_kv` may be missing if it has been compacted.
-fn is_event_of(known: &Known, request: &WatchRequest, change: &Change, event: &Event) -> bool {
+fn is_event_of(known: &KnownState, request: &WatchRequest, change: &Change, event: &Event) -> bool {
     let (kind, kv) = match &change.written {
         Some(written) => (EventKind::Put, written.clone()),
         None => {
@@ -86,7 +86,7 @@ fn is_event_of(known: &Known, request: &WatchRequest, change: &Change, event: &E
 }
 
 /// A progress notification is sent only after all events up to its revision.
-pub fn progress_after_events(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn progress_after_events(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchProgressed { watch, request, next, revision } = *fact else { return Ok(()) };
     let latest = known.model.revision();
     if revision > latest {
@@ -105,7 +105,7 @@ pub fn progress_after_events(known: &Known, fact: &Fact<'_>) -> Result<(), Strin
 
 /// A compaction cancels a watch only if it removes changes that the watch has yet to deliver. If
 /// the watch had caught up, the compaction must wait for it.
-pub fn ended_by_compaction(known: &Known, fact: &Fact<'_>) -> Result<(), String> {
+pub fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchCompacted { watch, next, compact_revision, is_up_to_date } = *fact else {
         return Ok(());
     };
@@ -152,7 +152,7 @@ mod tests {
     }
 
     /// The events for key `a` at these revisions.
-    fn events(known: &Known, revisions: &[i64]) -> Vec<Event> {
+    fn events(known: &KnownState, revisions: &[i64]) -> Vec<Event> {
         let event = |revision: &i64| {
             let written = known.model.get(&Bytes::from_static(b"a"), *revision).cloned();
             let deleted =
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_has_the_version_before_unless_that_is_compacted() {
+    fn an_event_has_prev_kv_unless_it_is_compacted() {
         let mut history = history(WatchedEvents::default());
         let request = &WatchRequest { start_revision: 4, prev_kv: true, ..request() };
         let without = events(&history.known, &[4]);

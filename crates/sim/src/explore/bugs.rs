@@ -73,7 +73,7 @@ impl BugCase {
     pub fn is_found(&self, outcome: &Outcome) -> bool {
         match &outcome.end {
             End::Violated(example) => example.violation.property == self.property,
-            End::Complete | End::TooMany => false,
+            End::Complete | End::StateLimit => false,
         }
     }
 }
@@ -106,11 +106,11 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
         good &= case.is_found(&outcome) && without.end == End::Complete;
         let (steps, by) = match &outcome.end {
             End::Violated(example) => (example.path.len(), example.violation.property.name()),
-            End::Complete | End::TooMany => (0, "NOT FOUND"),
+            End::Complete | End::StateLimit => (0, "NOT FOUND"),
         };
         let without = match &without.end {
             End::Complete => format!("{} states, complete", without.states),
-            End::TooMany => "TOO MANY STATES".to_owned(),
+            End::StateLimit => "TOO MANY STATES".to_owned(),
             End::Violated(example) => format!("VIOLATED: {}", example.violation),
         };
         writeln!(

@@ -51,17 +51,17 @@ impl Explore {
         }
         let is_chosen =
             |scenario: &Scenario| self.scenario.as_ref().is_none_or(|name| name == scenario.name);
-        let mut good = true;
+        let mut passed = true;
         let (mut states, mut steps) = (0, 0);
         for scenario in scenarios::all().into_iter().filter(is_chosen) {
             let without_bugs = |scenario: &Scenario| search::explore(scenario, self.max_states);
             let outcome = self.explore(scenario, without_bugs, out)?;
-            good &= outcome.end == End::Complete;
+            passed &= outcome.end == End::Complete;
             states += outcome.states;
             steps += outcome.steps;
         }
         writeln!(out, "{states} states, {steps} steps in total")?;
-        Ok(good)
+        Ok(passed)
     }
 
     fn explore(
@@ -81,7 +81,7 @@ impl Explore {
         )?;
         match &outcome.end {
             End::Complete => writeln!(out, "  complete; all properties hold")?,
-            End::TooMany => writeln!(out, "  stopped: more states than --max-states allows")?,
+            End::StateLimit => writeln!(out, "  stopped: more states than --max-states allows")?,
             End::Violated(example) => {
                 writeln!(out, "  violated; the shortest path is:\n{example}")?
             }

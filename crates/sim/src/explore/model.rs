@@ -113,7 +113,7 @@ impl Model {
     /// # Errors
     ///
     /// If a node does not start.
-    pub fn first_state(&mut self) -> Result<State, Violation> {
+    pub fn initial_state(&mut self) -> Result<State, Violation> {
         let mut nodes = [0; MAX_NODES];
         for (number, setup) in nodes.iter_mut().zip(&self.setups) {
             let node = Node::new(setup)?;
@@ -387,7 +387,7 @@ impl Model {
     ) -> Result<(), Violation> {
         let nodes = self.nodes(next);
         let mut history = self.histories.get(next.history).clone();
-        if history.has_news(id_of(position), what) {
+        if history.is_extended_by(id_of(position), what) {
             let mut grown = (*history).clone();
             grown.record(&nodes, position, what)?;
             next.history = self.number_of(grown);

@@ -33,7 +33,7 @@ pub struct NodeSetup {
     /// The core's configuration, with the initial incarnation.
     pub config: Config,
     /// The cluster's initial membership.
-    pub first_members: Membership,
+    pub initial_members: Membership,
     /// Whether writes take time.
     pub slow_disk: bool,
     /// Whether batches and snapshots take time.
@@ -122,7 +122,7 @@ pub struct Reaction {
     /// The entries that it applied.
     pub applied: Vec<Entry>,
     /// Its responses to clients.
-    pub answers: Vec<(Ticket, Reply)>,
+    pub replies: Vec<(Ticket, Reply)>,
     /// All events and effects of the core as text, if they were requested.
     pub transcript: Vec<String>,
 }
@@ -130,7 +130,7 @@ pub struct Reaction {
 impl Reaction {
     /// Whether it has no effect outside the node.
     pub fn is_silent(&self) -> bool {
-        self.packets.is_empty() && self.applied.is_empty() && self.answers.is_empty()
+        self.packets.is_empty() && self.applied.is_empty() && self.replies.is_empty()
     }
 }
 
@@ -202,15 +202,15 @@ impl Node {
             node: self.clone(),
             packets: Vec::new(),
             applied: Vec::new(),
-            answers: Vec::new(),
+            replies: Vec::new(),
             transcript: Vec::new(),
             with_transcript,
         };
         handler.handle_event(event)?;
         handler.finish_fast_work()?;
         handler.node.refresh();
-        let EventHandler { node, packets, applied, answers, transcript, .. } = handler;
-        Ok(Reaction { node: Rc::new(node), packets, applied, answers, transcript })
+        let EventHandler { node, packets, applied, replies, transcript, .. } = handler;
+        Ok(Reaction { node: Rc::new(node), packets, applied, replies, transcript })
     }
 
     /// Updates the fields that are copied from the core.
@@ -243,7 +243,7 @@ struct EventHandler<'a> {
     node: Node,
     packets: Vec<Packet>,
     applied: Vec<Entry>,
-    answers: Vec<(Ticket, Reply)>,
+    replies: Vec<(Ticket, Reply)>,
     transcript: Vec<String>,
     with_transcript: bool,
 }
@@ -342,7 +342,7 @@ impl EventHandler<'_> {
             Effect::Fetch { id, epoch, first, last, .. } => {
                 node.fetches.push(Fetch { id, epoch, first, last, read: None });
             }
-            Effect::Answer { ticket, reply } => self.answers.push((ticket, reply)),
+            Effect::Answer { ticket, reply } => self.replies.push((ticket, reply)),
             Effect::Stop(_) => node.stopped = true,
             Effect::TakeSnapshot => node.takes_snapshot = true,
             Effect::SendSnapshot { to, term, id } => self.send_snapshot(to, term, id),
@@ -466,7 +466,7 @@ pub struct Disk {
 impl Disk {
     /// The disk of a new node.
     pub fn new(setup: &NodeSetup) -> Disk {
-        let meta = SnapshotMeta::bootstrap(setup.first_members.clone());
+        let meta = SnapshotMeta::bootstrap(setup.initial_members.clone());
         Disk {
             hard_state: HardState::default(),
             base: meta.clone(),

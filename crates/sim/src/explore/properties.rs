@@ -103,13 +103,13 @@ impl History {
     }
 
     /// Whether a node's reaction adds anything to the history.
-    pub fn has_news(&self, id: NodeId, reaction: &Reaction) -> bool {
+    pub fn is_extended_by(&self, id: NodeId, reaction: &Reaction) -> bool {
         let node = &reaction.node;
         let applied = reaction.applied.last().map_or(Index::ZERO, |entry| entry.index);
         (node.role == RoleName::Leader && self.leaders.of(node.term) != Some(id))
             || node.commit.max(applied) > self.committed.last()
             || reaction.packets.iter().any(|packet| hard_state_in_packet(packet).is_some())
-            || reaction.answers.iter().any(|(ticket, _)| self.reads.contains_key(ticket))
+            || reaction.replies.iter().any(|(ticket, _)| self.reads.contains_key(ticket))
     }
 
     /// Records a node's reaction, and checks the properties that need the history. The node is
@@ -143,8 +143,8 @@ impl History {
                 check_on_majority(nodes, node, entry.position())?;
             }
         }
-        for (ticket, reply) in &reaction.answers {
-            self.answered(*ticket, reply)?;
+        for (ticket, reply) in &reaction.replies {
+            self.record_reply(*ticket, reply)?;
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl History {
         check_matching_logs(nodes, position)
     }
 
-    fn answered(&mut self, ticket: Ticket, reply: &Reply) -> Result<(), Violation> {
+    fn record_reply(&mut self, ticket: Ticket, reply: &Reply) -> Result<(), Violation> {
         match (self.reads.remove(&ticket), reply) {
             (Some(begun), Reply::ReadAt(index)) if *index < begun => Err(Violation::of(
                 Property::LinearizableReads,
@@ -289,7 +289,7 @@ mod tests {
             node: node.clone(),
             packets: Vec::new(),
             applied: Vec::new(),
-            answers: Vec::new(),
+            replies: Vec::new(),
             transcript: Vec::new(),
         }
     }
@@ -365,18 +365,18 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_past_is_rejected() {
+    fn a_stale_read_is_rejected() {
         let reader = knows(1, &[entry(1, 1, "a")]);
         let nodes = [reader.clone()];
-        let answer = |index| Reaction {
-            answers: vec![(Ticket(7), Reply::ReadAt(Index(index)))],
+        let reply = |index| Reaction {
+            replies: vec![(Ticket(7), Reply::ReadAt(Index(index)))],
             ..silent(&reader)
         };
         let mut history = History::default();
         assert_eq!(history.record(&nodes, 0, &silent(&reader)), Ok(()));
         history.read_begins(Ticket(7));
-        assert_eq!(history.clone().record(&nodes, 0, &answer(1)), Ok(()));
-        let found = history.record(&nodes, 0, &answer(0)).expect_err("stale read");
+        assert_eq!(history.clone().record(&nodes, 0, &reply(1)), Ok(()));
+        let found = history.record(&nodes, 0, &reply(0)).expect_err("stale read");
         assert_eq!(found.property, Property::LinearizableReads);
     }
 }

@@ -164,10 +164,10 @@ impl Scenario {
     /// The settings of the nodes.
     pub fn setups(&self) -> Vec<NodeSetup> {
         let ids: Vec<NodeId> = (0..self.nodes as usize).map(id_of).collect();
-        let first_members = Membership::of_voters(ids.iter().copied());
+        let initial_members = Membership::of_voters(ids.iter().copied());
         let setup = |id: &NodeId| NodeSetup {
             config: self.config_of(*id),
-            first_members: first_members.clone(),
+            initial_members: initial_members.clone(),
             slow_disk: self.bounds.slow_disks.get(*id) > 0,
             slow_state: self.bounds.slow_states.get(*id) > 0,
             slow_fetch: self.bounds.slow_fetches.get(*id) > 0,
@@ -345,7 +345,7 @@ pub enum OpeningStep {
 ///
 /// If this violates a property.
 pub fn play_opening(model: &mut Model, scenario: &Scenario) -> Result<State, Violation> {
-    let mut state = model.first_state()?;
+    let mut state = model.initial_state()?;
     let budget = std::mem::replace(&mut state.left, unlimited());
     for chosen in &scenario.opening {
         let step = match *chosen {

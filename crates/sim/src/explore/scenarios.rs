@@ -18,7 +18,7 @@ pub fn all() -> Vec<Scenario> {
         hard_states(),
         figure_8(),
         replication(),
-        old_answers(),
+        stale_responses(),
         replaced_writes(),
         repeated_appends(),
         slow_follower(),
@@ -114,7 +114,7 @@ fn replication() -> Scenario {
         .with_opening(&[Campaign(1), DeliverAll])
 }
 
-fn old_answers() -> Scenario {
+fn stale_responses() -> Scenario {
     let budget = Budget {
         elections: PerNode::of([1]),
         crashes: PerNode::of([1]),

@@ -29,7 +29,7 @@ pub enum End {
     /// The bounded state space was exhausted, and all properties hold.
     Complete,
     /// The state limit was exceeded.
-    TooMany,
+    StateLimit,
     /// A property does not hold.
     Violated(Counterexample),
 }
@@ -111,7 +111,7 @@ impl Search {
                     }
                 }
                 if self.seen.len() as u64 > max_states {
-                    return (depth, End::TooMany);
+                    return (depth, End::StateLimit);
                 }
             }
             if next.is_empty() {

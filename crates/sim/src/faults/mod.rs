@@ -53,7 +53,7 @@ pub enum Fault {
     /// A disk has only this many bytes of free space, for this many microseconds.
     FillDisk(NodeId, u64, u64),
     /// A process is killed, and synced data on its disk is corrupted.
-    DamageDisk(NodeId),
+    CorruptDisk(NodeId),
     /// A machine restarts with an empty disk.
     WipeDisk(NodeId),
     /// A clock jumps ahead by this many microseconds.
@@ -124,7 +124,7 @@ impl fmt::Display for Fault {
             Fault::FillDisk(node, bytes, us) => {
                 write!(f, "only {bytes} bytes free on {node} for {} ms", us / 1000)
             }
-            Fault::DamageDisk(node) => write!(f, "kill {node}, damage its disk"),
+            Fault::CorruptDisk(node) => write!(f, "kill {node}, damage its disk"),
             Fault::WipeDisk(node) => write!(f, "empty disk for {node}"),
             Fault::JumpClock(node, us) => {
                 write!(f, "clock of {node} jumps by {} ms", us / 1000)
@@ -217,7 +217,7 @@ pub enum FaultEffect {
     /// An operator requests a leader transfer.
     Transfer,
     /// Its newest snapshot is corrupted.
-    DamageSnapshot,
+    CorruptSnapshot,
 }
 
 impl FaultEffect {
@@ -272,7 +272,7 @@ impl TriggeredFault {
     /// Draws a fault that corrupts a snapshot just before it is sent. At other times the corrupt
     /// data is rarely read.
     pub(super) fn on_snapshot(rng: &mut Rng) -> TriggeredFault {
-        let (trigger, effect) = (Trigger::SendingSnapshot, FaultEffect::DamageSnapshot);
+        let (trigger, effect) = (Trigger::SendingSnapshot, FaultEffect::CorruptSnapshot);
         TriggeredFault { trigger, effect, delay_us: rng.below(300), ..TriggeredFault::draw(rng) }
     }
 }

@@ -119,10 +119,10 @@ impl PlannedFault {
             FaultKind::FillDisk => {
                 Fault::FillDisk(node, rng.between(0, 32_768), rng.between(200_000, 6_000_000))
             }
-            FaultKind::DamageDisk if rng.one_in(2) => {
+            FaultKind::CorruptDisk if rng.one_in(2) => {
                 Fault::Triggered(TriggeredFault::on_snapshot(rng))
             }
-            FaultKind::DamageDisk => Fault::DamageDisk(node),
+            FaultKind::CorruptDisk => Fault::CorruptDisk(node),
             FaultKind::WipeDisk => Fault::WipeDisk(node),
             FaultKind::JumpClock => Fault::JumpClock(node, rng.between(1_000, 5_000_000)),
             FaultKind::Clog if node != other => {
@@ -223,7 +223,7 @@ fault_kinds! {
     SlowReads 5,
     HangState 4,
     FillDisk 3,
-    DamageDisk 4,
+    CorruptDisk 4,
     WipeDisk 2,
     JumpClock 4,
     Clog 4,

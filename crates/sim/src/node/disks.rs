@@ -34,9 +34,9 @@ pub struct Disks {
     /// The capacity of the file disk in bytes, while its space is limited.
     space: Option<u64>,
     /// The file whose synced data was corrupted.
-    damaged: Option<String>,
+    corrupted: Option<String>,
     /// The last corrupt file that was deleted, or whose corruption turned out to be harmless.
-    past_damage: Option<String>,
+    past_corruption: Option<String>,
 }
 
 /// An injected disk failure.
@@ -52,7 +52,7 @@ pub enum DiskFailure {
 
 /// How a file is corrupted.
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     /// One bit flips in each of up to this many consecutive bytes.
     Bits(u64),
     /// A whole block of this size is zeroed.
@@ -73,8 +73,8 @@ impl Disks {
             planned: None,
             planned_read: None,
             space: None,
-            damaged: None,
-            past_damage: None,
+            corrupted: None,
+            past_corruption: None,
         }
     }
 
@@ -159,7 +159,7 @@ impl Disks {
 
     /// Whether an injected fault would explain an error from this disk.
     pub fn may_fail(&self) -> bool {
-        self.has_failed() || self.has_space_limit() || self.is_damaged()
+        self.has_failed() || self.has_space_limit() || self.is_corrupt()
     }
 
     /// Limits the file disk's free space to `bytes`.
@@ -190,56 +190,58 @@ impl Disks {
     }
 
     /// Whether a file is corrupt.
-    pub fn is_damaged(&self) -> bool {
-        self.damaged.is_some()
+    pub fn is_corrupt(&self) -> bool {
+        self.corrupted.is_some()
     }
 
     /// Whether `error` refers to the corrupt file's directory.
-    pub fn is_damage_error(&self, error: &str) -> bool {
-        let directory = self.damaged.as_ref().and_then(|path| path.split('/').next());
+    pub fn is_corruption_error(&self, error: &str) -> bool {
+        let directory = self.corrupted.as_ref().and_then(|path| path.split('/').next());
         directory.is_some_and(|directory| error.contains(&format!("sim:{directory}/")))
     }
 
     /// Forgets corruption that has become harmless: in the log, because the node started with it,
     /// or in a snapshot that was deleted. Returns whether no corruption remains. Call this after a
     /// start that read the whole log, or after a new snapshot.
-    pub fn forget_harmless_damage(&mut self) -> bool {
+    pub fn forget_harmless_corruption(&mut self) -> bool {
         let is_harmless = |path: &mut String| {
             !path.starts_with(SNAPSHOT_DIR) || self.files.contents(path).is_err()
         };
-        if let Some(path) = self.damaged.take_if(is_harmless) {
-            self.past_damage = Some(path);
+        if let Some(path) = self.corrupted.take_if(is_harmless) {
+            self.past_corruption = Some(path);
         }
-        self.damaged.is_none()
+        self.corrupted.is_none()
     }
 
     /// Whether `error` refers to a corrupt file that was deleted. A process that had the file open
     /// can still read it.
-    pub fn is_past_damage_error(&self, error: &str) -> bool {
-        self.past_damage.as_ref().is_some_and(|path| error.contains(path.as_str()))
+    pub fn is_past_corruption_error(&self, error: &str) -> bool {
+        self.past_corruption.as_ref().is_some_and(|path| error.contains(path.as_str()))
     }
 
     /// Corrupts a log file. Returns `false` if there is none.
-    pub fn damage(&mut self, rng: &mut Rng) -> bool {
-        let damage = match rng.below(4) {
-            0 => Damage::Bits(1),
-            1 => Damage::Bits(rng.between(2, 64)),
-            2 => Damage::Block(512),
-            _ => Damage::Block(4096),
+    pub fn corrupt(&mut self, rng: &mut Rng) -> bool {
+        let corruption = match rng.below(4) {
+            0 => Corruption::Bits(1),
+            1 => Corruption::Bits(rng.between(2, 64)),
+            2 => Corruption::Block(512),
+            _ => Corruption::Block(4096),
         };
-        self.damage_in("log", rng, damage)
+        self.corrupt_file_in("log", rng, corruption)
     }
 
     /// Corrupts the newest snapshot. Returns `false` if there is none.
-    pub fn damage_snapshot(&mut self, rng: &mut Rng) -> bool {
+    pub fn corrupt_snapshot(&mut self, rng: &mut Rng) -> bool {
         let directories = self.files.list("snapshots").unwrap_or_default();
         let newest = directories.iter().filter(|name| name.starts_with("own-")).max();
-        let damage = Damage::Bits(rng.between(1, 64));
-        newest.is_some_and(|newest| self.damage_in(&format!("{SNAPSHOT_DIR}{newest}"), rng, damage))
+        let corruption = Corruption::Bits(rng.between(1, 64));
+        newest.is_some_and(|newest| {
+            self.corrupt_file_in(&format!("{SNAPSHOT_DIR}{newest}"), rng, corruption)
+        })
     }
 
     /// Corrupts a random file in `directory`.
-    fn damage_in(&mut self, directory: &str, rng: &mut Rng, damage: Damage) -> bool {
+    fn corrupt_file_in(&mut self, directory: &str, rng: &mut Rng, corruption: Corruption) -> bool {
         let names = self.files.list(directory).unwrap_or_default();
         let path = |name: &String| format!("{directory}/{name}");
         let filled =
@@ -251,18 +253,18 @@ impl Disks {
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
         let at = rng.below(used as u64);
         let clamp = |end: u64| bytes.len().min(end as usize);
-        let (at, changed) = match damage {
-            Damage::Bits(most) => {
-                let old = &bytes[at as usize..clamp(at + most).min(used)];
+        let (at, changed) = match corruption {
+            Corruption::Bits(max_bytes) => {
+                let old = &bytes[at as usize..clamp(at + max_bytes).min(used)];
                 (at, old.iter().map(|byte| byte ^ (1 << rng.below(8))).collect())
             }
-            Damage::Block(size) => {
+            Corruption::Block(size) => {
                 let at = at / size * size;
                 (at, vec![0; clamp(at + size) - at as usize])
             }
         };
         let is_done = self.files.damage(&name, at, &changed).is_ok();
-        self.damaged = is_done.then_some(name);
+        self.corrupted = is_done.then_some(name);
         is_done
     }
 

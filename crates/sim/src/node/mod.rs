@@ -32,7 +32,7 @@ use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_net::Frame;
 use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
-use crate::admin::{AdminAnswer, AdminRequest};
+use crate::admin::{AdminRequest, AdminResponse};
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::Mutation;
 use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
@@ -126,7 +126,7 @@ pub struct Output {
     /// Responses to clients.
     pub outcomes: Vec<(OpId, Outcome)>,
     /// Responses to operators.
-    pub admin: Vec<AdminAnswer>,
+    pub admin: Vec<AdminResponse>,
     /// Retryable disk errors.
     pub failures: Vec<String>,
     /// The number of fetches that completed too late and were ignored by the core.
@@ -341,7 +341,7 @@ impl Process {
                     output.outcomes.push((op, Outcome::Lease(outcome)));
                 }
                 Some(Call::Admin { request, request_term }) => {
-                    output.admin.push(AdminAnswer { request, request_term, result });
+                    output.admin.push(AdminResponse { request, request_term, result });
                 }
                 None => {}
             }

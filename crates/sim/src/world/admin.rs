@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Change, Leave, Membership, NodeId, RoleName, SnapshotMeta, Step, Time};
 
 use super::World;
-use crate::admin::{AdminAnswer, AdminRequest};
+use crate::admin::{AdminRequest, AdminResponse};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::faults::{Fault, PlannedFault};
@@ -131,7 +131,7 @@ impl World {
     fn remove_unused_nodes(&mut self) -> Result<(), Failure> {
         let now = self.now;
         self.admin.requested.retain(|(at, _)| now.0 < at.0 + REQUEST_LIFETIME_US);
-        let memberships = self.memberships_in_force();
+        let memberships = self.active_memberships();
         let is_member =
             |id: &NodeId| memberships.iter().any(|other| other.members.contains_key(id));
         let is_replacement =
@@ -147,7 +147,7 @@ impl World {
             .map(|(id, _)| *id)
             .collect();
         unused.into_iter().try_for_each(|id| {
-            self.note_of(id, "operator", "stopped: it is not a member");
+            self.trace_node(id, "operator", "stopped: it is not a member");
             self.remove_node(id)
         })
     }
@@ -192,34 +192,34 @@ impl World {
         request: AdminRequest,
         timeout_us: u64,
     ) -> bool {
-        self.note_of(leader, "operator", &request);
+        self.trace_node(leader, "operator", &request);
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&leader) else { return false };
         let Some(process) = &mut node.process else { return false };
-        let deadline = Time(node.clock.shows(now).0 + timeout_us);
+        let deadline = Time(node.clock.local_time(now).0 + timeout_us);
         let is_accepted = process.submit_admin(request, deadline);
-        self.note("operator", if is_accepted { "accepted" } else { "rejected" });
+        self.trace_cluster("operator", if is_accepted { "accepted" } else { "rejected" });
         self.schedule_all(leader);
         is_accepted
     }
 
     /// Handles the response to an operator request.
-    pub(super) fn handle_admin_answer(
+    pub(super) fn handle_admin_response(
         &mut self,
         id: NodeId,
-        answer: &AdminAnswer,
+        response: &AdminResponse,
     ) -> Result<(), Failure> {
-        self.note("operator", answer);
-        self.counts.add(match (&answer.request, answer.result.is_ok()) {
+        self.trace_cluster("operator", response);
+        self.counts.add(match (&response.request, response.result.is_ok()) {
             (AdminRequest::Transfer(_), true) => Counter::TransferDone,
             (AdminRequest::Transfer(_), false) => Counter::TransferFailed,
             (AdminRequest::Change(_), true) => Counter::ChangeDone,
             (AdminRequest::Change(_), false) => Counter::ChangeFailed,
         });
-        self.note_maintenance_answer(answer);
+        self.record_maintenance_response(response);
         match self.is_wiped(id) {
             true => Ok(()),
-            false => self.observe(&Fact::OperatorAnswered { node: id, answer }),
+            false => self.observe(&Fact::AdminResponded { node: id, response }),
         }
     }
 

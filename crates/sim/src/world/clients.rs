@@ -27,7 +27,7 @@ const RETRY_US: u64 = 50_000;
 
 /// A request that has no response this long after its deadline fails the run. Slow disks and
 /// snapshot installations delay a response by less.
-const ANSWER_GRACE: Duration = Duration::from_secs(10);
+const RESPONSE_GRACE: Duration = Duration::from_secs(10);
 
 /// All clients.
 #[derive(Debug)]
@@ -91,8 +91,8 @@ impl World {
         let Some(Client { rng, generator }) = self.clients.clients.get_mut(position) else {
             return Ok(());
         };
-        let pause_us = rng.between(1, self.setup.think_us);
-        self.queue.push(Time(self.now.0 + pause_us), WorldEvent::ClientRequest { client });
+        let think_us = rng.between(1, self.setup.think_us);
+        self.queue.push(Time(self.now.0 + think_us), WorldEvent::ClientRequest { client });
         let request = generator.next(revision);
         match rng.pick(&running) {
             Some(&node) => self.send_request(client, node, request),
@@ -120,7 +120,7 @@ impl World {
         if let Some(target) = self.nodes.get_mut(&node)
             && let Some(process) = &mut target.process
         {
-            let clock_time = target.clock.shows(now);
+            let clock_time = target.clock.local_time(now);
             process.submit(op, &request, clock_time, Time(clock_time.0 + timeout_us));
             self.clients.pending.insert(op, Pending { client, node, request, since: now });
         }
@@ -133,11 +133,11 @@ impl World {
         else {
             return Ok(());
         };
-        self.trace_request(node, "answer", &TracedRequest { op, client, what: &outcome });
+        self.trace_request(node, "response", &TracedRequest { op, client, what: &outcome });
         self.observe(&Fact::Completed { op, request: &request, outcome: &outcome })?;
-        self.note_lease_answer(since, &outcome)?;
+        self.record_lease_response(since, &outcome)?;
         self.count_outcome(node, &request, &outcome);
-        self.note_final_answer(client, node, &outcome);
+        self.record_final_response(client, node, &outcome);
         if matches!(outcome, Outcome::NotWritten | Outcome::NotRead) {
             self.schedule_retry(client, &request);
         }
@@ -180,8 +180,9 @@ impl World {
         let Some((op, pending)) = self.clients.pending.first_key_value() else { return Ok(()) };
         let Some(node) = self.nodes.get(&pending.node) else { return Ok(()) };
         // Allow for slow clocks, process pauses and apply stalls.
-        let timeout = Duration::from_micros(self.setup.request_timeout_us) * 11 / 10 + ANSWER_GRACE;
-        let since = pending.since.max(node.paused_until).max(node.hangs_until);
+        let timeout =
+            Duration::from_micros(self.setup.request_timeout_us) * 11 / 10 + RESPONSE_GRACE;
+        let since = pending.since.max(node.paused_until).max(node.apply_stalled_until);
         if self.now.since(since) <= timeout {
             return Ok(());
         }
@@ -192,8 +193,9 @@ impl World {
     /// Fails all requests in flight at a node whose process has exited.
     pub(super) fn fail_pending(&mut self, node: NodeId) -> Result<(), Failure> {
         let pending = self.clients.pending.iter().filter(|(_, pending)| pending.node == node);
-        let failed: Vec<(OpId, Outcome)> =
-            pending.map(|(op, pending)| (*op, pending.request.outcome_without_answer())).collect();
+        let failed: Vec<(OpId, Outcome)> = pending
+            .map(|(op, pending)| (*op, pending.request.outcome_without_response()))
+            .collect();
         failed.into_iter().try_for_each(|(op, outcome)| self.complete_request(op, outcome))
     }
 
@@ -201,7 +203,7 @@ impl World {
     where
         T: fmt::Display + Hash,
     {
-        self.trace.note_value(self.now, node, what, traced, || traced.to_string());
+        self.trace.record_value(self.now, node, what, traced, || traced.to_string());
     }
 
     fn count_outcome(&mut self, node: NodeId, request: &Request, outcome: &Outcome) {
@@ -320,7 +322,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up_unwiped()) else {
             return Ok(());
         };
-        let (now, free_bytes) = (node.clock.shows(self.now), node.disks.free_bytes());
+        let (now, free_bytes) = (node.clock.local_time(self.now), node.disks.free_bytes());
         let Some(process) = &mut node.process else { return Ok(()) };
         for operation in process.run_background(now, free_bytes) {
             if matches!(operation, Operation::LeaseTime(_)) {

@@ -28,7 +28,7 @@ impl World {
         self.schedule_fault(position + 1);
         match planned.fault(&self.node_ids()) {
             Some(fault) => {
-                self.note("fault", &format_args!("{}: {fault}", planned.number));
+                self.trace_cluster("fault", &format_args!("{}: {fault}", planned.number));
                 self.apply_fault(&planned, &fault)
             }
             None => Ok(()),
@@ -79,12 +79,14 @@ impl World {
             }
             Fault::HangState(id, us) => {
                 let until = until(us);
-                self.apply_to_running(*id, Counter::StateHangs, |node| node.hangs_until = until);
+                self.apply_to_running(*id, Counter::StateHangs, |node| {
+                    node.apply_stalled_until = until
+                });
             }
             Fault::FillDisk(node, bytes, us) => self.fill_disk(*node, *bytes, *us)?,
-            Fault::DamageDisk(node) => {
+            Fault::CorruptDisk(node) => {
                 self.set_downtime(planned, *node);
-                self.damage(planned, *node)?;
+                self.corrupt(planned, *node)?;
             }
             Fault::WipeDisk(node) => {
                 self.set_downtime(planned, *node);
@@ -95,7 +97,7 @@ impl World {
                     node.clock.jump(now, *us);
                     node.wakeup_at = Time::NEVER;
                     self.counts.add(Counter::ClockJump);
-                    self.leases.note_jump(now, *us);
+                    self.leases.record_jump(now, *us);
                     self.schedule_all(*id);
                 }
             }
@@ -105,7 +107,7 @@ impl World {
                 self.network.slow_down(*other, *one, until(us), *slower_us);
                 self.counts.add(Counter::LinkSlow);
             }
-            Fault::FalsePeerGone(to, peer) => self.report_gone_falsely(*to, *peer)?,
+            Fault::FalsePeerGone(to, peer) => self.report_false_peer_gone(*to, *peer)?,
             Fault::Depose(us) => self.depose(planned, *us, false)?,
             Fault::DeposeAndCut(us) => self.depose(planned, *us, true)?,
             Fault::Triggered(triggered) => self.arm(planned, *triggered),
@@ -179,7 +181,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.disk_failure.is_none()) else {
             return Ok(());
         };
-        let clock_time = node.clock.shows(now);
+        let clock_time = node.clock.local_time(now);
         let Some(process) = &mut node.process else { return Ok(()) };
         let may_write =
             node.paused_until <= now && process.driver.has_work(Worker::Log, clock_time);
@@ -189,7 +191,7 @@ impl World {
         node.disk_failure = Some(DiskFailure::PowerLoss);
         node.disks.fail_after(DiskFailure::PowerLoss, self.delays.between(1, 3));
         let result = process.run(Worker::Log, clock_time);
-        self.note_of(id, "run", "log, while the machine loses power");
+        self.trace_node(id, "run", "log, while the machine loses power");
         self.handle_result(id, result, false)
     }
 
@@ -391,7 +393,7 @@ impl World {
         self.counts.add(Counter::TriggeredFault);
         let what =
             format_args!("{}: {:?} at {:?}", planned.number, triggered.effect, triggered.trigger);
-        self.trace.note(self.now, Some(id), "triggered", &what);
+        self.trace.record(self.now, Some(id), "triggered", &what);
         let until = Time(self.now.0 + triggered.duration_us);
         match triggered.effect {
             FaultEffect::Kill => return self.kill(planned, id, CrashKind::Process, Counter::Kill),
@@ -410,8 +412,8 @@ impl World {
             FaultEffect::Transfer => {
                 return self.apply_admin_fault(planned, &Fault::Transfer(None));
             }
-            FaultEffect::DamageSnapshot => {
-                self.damage_snapshot(planned, id);
+            FaultEffect::CorruptSnapshot => {
+                self.corrupt_snapshot(planned, id);
             }
         }
         Ok(())
@@ -548,7 +550,7 @@ impl World {
             }
             DeposeVariant::Plain | DeposeVariant::Changes => {}
         }
-        others.into_iter().try_for_each(|to| self.report_gone_falsely(to, leader))
+        others.into_iter().try_for_each(|to| self.report_false_peer_gone(to, leader))
     }
 
     /// Schedules reads at the old leader. The first arrives while it may still be able to confirm

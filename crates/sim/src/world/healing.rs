@@ -29,7 +29,7 @@ use crate::rng::Rng;
 
 /// A permanent fault of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastingFault {
+enum PermanentFault {
     /// Its process stays down.
     Dead,
     /// Its disk stays full.
@@ -44,15 +44,15 @@ enum LastingFault {
     SendsNothing,
 }
 
-impl fmt::Display for LastingFault {
+impl fmt::Display for PermanentFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            LastingFault::Dead => "dead",
-            LastingFault::Full => "with a full disk",
-            LastingFault::Hanging => "with a state machine that hangs",
-            LastingFault::CutOff => "cut off",
-            LastingFault::ReceivesNothing => "cut off: it receives nothing",
-            LastingFault::SendsNothing => "cut off: it sends nothing",
+            PermanentFault::Dead => "dead",
+            PermanentFault::Full => "with a full disk",
+            PermanentFault::Hanging => "with a state machine that hangs",
+            PermanentFault::CutOff => "cut off",
+            PermanentFault::ReceivesNothing => "cut off: it receives nothing",
+            PermanentFault::SendsNothing => "cut off: it sends nothing",
         })
     }
 }
@@ -62,7 +62,7 @@ impl World {
     pub(super) fn choose_healed(&mut self) -> Result<(), Failure> {
         // The name seeds the stream, so renaming it would change the history of every seed.
         let mut rng = self.rng.fork("core");
-        let memberships = self.memberships_in_force();
+        let memberships = self.active_memberships();
         let sound = self.nodes.iter().filter(|(_, node)| node.disk_state == DiskState::Sound);
         self.healed = sound.map(|(id, _)| *id).collect();
         let lost: Vec<NodeId> =
@@ -93,7 +93,7 @@ impl World {
 
     /// The memberships that may be active: the committed one, and every later one in any log, since
     /// it may still be committed.
-    pub(super) fn memberships_in_force(&self) -> BTreeSet<Membership> {
+    pub(super) fn active_memberships(&self) -> BTreeSet<Membership> {
         let (index, committed) = &self.committed_membership;
         let disks = self.checks.known().disks.values();
         let on_disks = disks.map(|disk| (disk.log.membership_index(), disk.log.membership()));
@@ -109,42 +109,44 @@ impl World {
         // Without pre-vote, a node that can send but not receive disrupts the others forever
         // (thesis, section 9.6), so that fault is drawn only with pre-vote.
         let fault = match rng.below(if self.setup.pre_vote { 7 } else { 6 }) {
-            0 | 1 => LastingFault::Dead,
-            2 => LastingFault::CutOff,
-            3 => LastingFault::Full,
-            4 => LastingFault::SendsNothing,
-            5 => LastingFault::Hanging,
-            _ => LastingFault::ReceivesNothing,
+            0 | 1 => PermanentFault::Dead,
+            2 => PermanentFault::CutOff,
+            3 => PermanentFault::Full,
+            4 => PermanentFault::SendsNothing,
+            5 => PermanentFault::Hanging,
+            _ => PermanentFault::ReceivesNothing,
         };
-        self.note_of(id, "stays", &fault);
+        self.trace_node(id, "stays", &fault);
         let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
-            if matches!(fault, LastingFault::CutOff | LastingFault::ReceivesNothing) {
+            if matches!(fault, PermanentFault::CutOff | PermanentFault::ReceivesNothing) {
                 self.network.cut(other, id);
             }
-            if matches!(fault, LastingFault::CutOff | LastingFault::SendsNothing) {
+            if matches!(fault, PermanentFault::CutOff | PermanentFault::SendsNothing) {
                 self.network.cut(id, other);
             }
         }
         match fault {
-            LastingFault::Dead => {
+            PermanentFault::Dead => {
                 self.counts.add(Counter::LeftDead);
                 self.leave_dead(id)?;
             }
-            LastingFault::Full => {
+            PermanentFault::Full => {
                 self.counts.add(Counter::LeftFull);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.disks.fill(0);
                     node.full_until = Time::NEVER;
                 }
             }
-            LastingFault::Hanging => {
+            PermanentFault::Hanging => {
                 self.counts.add(Counter::LeftHanging);
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    node.hangs_until = Time::NEVER;
+                    node.apply_stalled_until = Time::NEVER;
                 }
             }
-            LastingFault::CutOff | LastingFault::ReceivesNothing | LastingFault::SendsNothing => {
+            PermanentFault::CutOff
+            | PermanentFault::ReceivesNothing
+            | PermanentFault::SendsNothing => {
                 self.counts.add(Counter::LeftCutOff);
                 self.cut_off.insert(id);
             }
@@ -154,7 +156,7 @@ impl World {
 
     fn leave_dead(&mut self, id: NodeId) -> Result<(), Failure> {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.stays_dead = true;
+            node.is_permanently_down = true;
         }
         self.crash(id, CrashKind::PowerLoss)
     }
@@ -170,7 +172,7 @@ impl World {
         if !self.setup.pre_vote || rng.one_in(2) {
             return;
         }
-        let memberships = self.memberships_in_force();
+        let memberships = self.active_memberships();
         let mut voters: Vec<NodeId> = self.committed_membership.1.voters.iter().copied().collect();
         rng.shuffle(&mut voters);
         let mut links = pairs(&voters);
@@ -179,7 +181,7 @@ impl World {
         }
         links.iter().for_each(|link| self.cut_both_ways(*link));
         if memberships.iter().all(|membership| self.has_majorities(membership)) {
-            self.note("stays", &format_args!("cut: the links {links:?}"));
+            self.trace_cluster("stays", &format_args!("cut: the links {links:?}"));
             self.counts.add_many(Counter::LinkLeftDown, links.len() as u64);
             return;
         }

@@ -46,7 +46,7 @@ impl LeaseHolder {
     }
 
     /// Records a forward clock jump.
-    pub(super) fn note_jump(&mut self, now: Time, by_us: u64) {
+    pub(super) fn record_jump(&mut self, now: Time, by_us: u64) {
         self.jumps.push((now, by_us));
     }
 
@@ -63,8 +63,8 @@ impl World {
         if self.phase != Phase::Chaos {
             return Ok(());
         }
-        let pause_us = self.leases.rng.between(1, THINK_US);
-        self.queue.push(Time(self.now.0 + pause_us), WorldEvent::LeaseRequest);
+        let think_us = self.leases.rng.between(1, THINK_US);
+        self.queue.push(Time(self.now.0 + think_us), WorldEvent::LeaseRequest);
         if self.now < self.leases.silent_until {
             return Ok(());
         }
@@ -78,13 +78,13 @@ impl World {
         let to_leader = !leaders.is_empty() && !self.leases.rng.one_in(5);
         let nodes = if to_leader { leaders } else { running };
         let Some(&node) = self.leases.rng.pick(&nodes) else { return Ok(()) };
-        self.send_when_awake(LEASE_CLIENT, node, request)
+        self.send_after_pause(LEASE_CLIENT, node, request)
     }
 
     /// Sends a request to a node. While the process is paused, the request waits in its socket. It
     /// is handled just before the frames that are also waiting, so a deposed leader does not yet
     /// know that it was deposed.
-    pub(super) fn send_when_awake(
+    pub(super) fn send_after_pause(
         &mut self,
         client: u64,
         node: NodeId,
@@ -110,13 +110,13 @@ impl World {
         rng: &mut Rng,
     ) -> Result<(), Failure> {
         let LeaseTiming { long_ttl, election_timeout, .. } = self.setup.lease_timing;
-        let least = self.now.after(long_ttl + 2 * election_timeout);
-        let until = Time(least.0 + rng.between(500_000, 2_000_000));
+        let earliest = self.now.after(long_ttl + 2 * election_timeout);
+        let until = Time(earliest.0 + rng.between(500_000, 2_000_000));
         self.pause(leader, until);
         self.leases.silent_until = until;
         self.counts.add(Counter::LeaseRenewedPaused);
         for lease in 1..=LEASES {
-            self.send_when_awake(LEASE_CLIENT, leader, Request::RenewLease(lease as i64))?;
+            self.send_after_pause(LEASE_CLIENT, leader, Request::RenewLease(lease as i64))?;
         }
         Ok(())
     }
@@ -124,15 +124,15 @@ impl World {
     /// Schedules a proposal of a lease expiry or tick. It is dropped if the process exits first.
     pub(super) fn propose_lease_time(&mut self, client: u64, node: NodeId, operation: Operation) {
         let process_run = self.nodes.get(&node).map_or(0, |node| node.process_run);
-        let most_us = if self.delays.one_in(4) { PROPOSAL_US } else { 1_000 };
-        let at = Time(self.now.0 + self.delays.between(1, most_us));
+        let max_us = if self.delays.one_in(4) { PROPOSAL_US } else { 1_000 };
+        let at = Time(self.now.0 + self.delays.between(1, max_us));
         let request = Box::new(Request::Write(operation));
         self.queue.push(at, WorldEvent::LateRequest { client, node, process_run, request });
     }
 
     /// Records how long a lease must exist, given a response to its client. `sent` is when the
     /// request was sent.
-    pub(super) fn note_lease_answer(
+    pub(super) fn record_lease_response(
         &mut self,
         sent: Time,
         outcome: &Outcome,
@@ -151,14 +151,14 @@ impl World {
             _ => return Ok(()),
         };
         let ttl_us = ttl_seconds.unsigned_abs() * 1_000_000;
-        let least_us = ttl_us.saturating_sub(self.setup.lease_tolerance_us(ttl_us));
-        let until = Time(self.leases.time_at(from).0 + least_us);
+        let min_us = ttl_us.saturating_sub(self.setup.lease_tolerance_us(ttl_us));
+        let until = Time(self.leases.time_at(from).0 + min_us);
         self.observe(&Fact::LeasePromised { lease, granted_at, until })
     }
 
     /// Records the leases that these entries expired. `known` is the highest index previously
     /// applied on any node.
-    pub(super) fn note_expired_leases(
+    pub(super) fn record_expired_leases(
         &mut self,
         entries: &[Entry],
         known: Index,

@@ -19,7 +19,7 @@ use raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time
 use raft_driver::request::{Done, RequestError, Unknown};
 
 use super::{Phase, World, WorldEvent};
-use crate::admin::{AdminAnswer, AdminRequest};
+use crate::admin::{AdminRequest, AdminResponse};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::network::Profile;
@@ -59,14 +59,14 @@ impl World {
     pub(super) fn end_chaos(&mut self) -> Result<(), Failure> {
         let until = Time(self.now.0 + RECOVERY_US);
         self.phase = Phase::Recovering { since: self.now, until };
-        self.note("phase", "chaos is over, and the cluster has to recover");
+        self.trace_cluster("phase", "chaos is over, and the cluster has to recover");
         self.network.set_profile(Profile::calm());
         self.heal_network();
         for node in self.nodes.values_mut() {
             node.paused_until = self.now;
             node.slow_until = self.now;
             node.slow_reads_until = self.now;
-            node.hangs_until = self.now;
+            node.apply_stalled_until = self.now;
             node.full_until = node.full_until.min(self.now);
             node.disks.end_space_limit();
         }
@@ -129,7 +129,7 @@ impl World {
         };
         let (membership, last) = (&leader.membership, leader.last.index);
         let mut missing = Vec::new();
-        if self.nodes.get(&leader.id).is_some_and(|node| node.hangs_until > self.now) {
+        if self.nodes.get(&leader.id).is_some_and(|node| node.apply_stalled_until > self.now) {
             missing.push(format!("{} is still the leader, though its apply is stalled", leader.id));
         }
         if membership.is_joint() {
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Records the response to a final request.
-    pub(super) fn note_final_answer(&mut self, client: u64, node: NodeId, outcome: &Outcome) {
+    pub(super) fn record_final_response(&mut self, client: u64, node: NodeId, outcome: &Outcome) {
         match outcome {
             _ if client != FINAL_CLIENT => {}
             Outcome::Written(_, Ok(_)) => {
@@ -346,14 +346,14 @@ impl World {
             let status = self.nodes.get(id).and_then(|node| node.last_status.as_deref());
             status.map_or(Index::ZERO, |status| status.applied)
         });
-        let least = applied.min().unwrap_or(Index::ZERO);
+        let min_applied = applied.min().unwrap_or(Index::ZERO);
         let catch_up = &mut self.recovery.catch_up;
         catch_up.committed.push_back((now, commit));
         while catch_up.committed.get(1).is_some_and(|(at, _)| at.0 + LAG_US <= now.0) {
             catch_up.committed.pop_front();
         }
         let earlier = catch_up.committed.front().filter(|(at, _)| at.0 + LAG_US <= now.0);
-        catch_up.is_over = earlier.is_some_and(|(_, committed)| least >= *committed);
+        catch_up.is_over = earlier.is_some_and(|(_, committed)| min_applied >= *committed);
     }
 }
 
@@ -453,12 +453,12 @@ impl World {
     }
 
     /// Records the response to an operator request.
-    pub(super) fn note_maintenance_answer(&mut self, answer: &AdminAnswer) {
+    pub(super) fn record_maintenance_response(&mut self, response: &AdminResponse) {
         let maintenance = &mut self.recovery.maintenance;
-        if maintenance.pending.take_if(|(request, _)| *request == answer.request).is_none() {
+        if maintenance.pending.take_if(|(request, _)| *request == response.request).is_none() {
             return;
         }
-        match (&answer.request, &answer.result) {
+        match (&response.request, &response.result) {
             (AdminRequest::Change(_), Ok(_)) => {
                 if let Some((_, acknowledged)) = &mut maintenance.learner {
                     *acknowledged += 1;

@@ -26,38 +26,38 @@ const REPLACE_US: u64 = 3_000_000;
 impl World {
     /// Kills a process and corrupts synced data in its log. One time in four, corrupts the newest
     /// snapshot instead and leaves the process running.
-    pub(super) fn damage(&mut self, planned: &PlannedFault, id: NodeId) -> Result<(), Failure> {
+    pub(super) fn corrupt(&mut self, planned: &PlannedFault, id: NodeId) -> Result<(), Failure> {
         let mut rng = planned.rng();
-        if rng.one_in(4) && self.damage_snapshot(planned, id) {
+        if rng.one_in(4) && self.corrupt_snapshot(planned, id) {
             return Ok(());
         }
-        if !self.may_damage(id) {
+        if !self.may_corrupt(id) {
             return Ok(());
         }
         self.crash(id, CrashKind::Process)?;
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        if node.disks.damage(&mut rng) {
+        if node.disks.corrupt(&mut rng) {
             node.disk_state = DiskState::Suspect;
-            self.counts.add(Counter::DiskDamaged);
+            self.counts.add(Counter::DiskCorrupted);
         }
         Ok(())
     }
 
     /// Corrupts a running node's newest snapshot. Returns `false` if that is not allowed or there
     /// is no snapshot.
-    pub(super) fn damage_snapshot(&mut self, planned: &PlannedFault, id: NodeId) -> bool {
-        let may_damage = self.may_damage(id);
-        let Some(node) = self.nodes.get_mut(&id).filter(|_| may_damage) else { return false };
-        let is_damaged = node.disks.damage_snapshot(&mut planned.rng());
-        if is_damaged {
+    pub(super) fn corrupt_snapshot(&mut self, planned: &PlannedFault, id: NodeId) -> bool {
+        let may_corrupt = self.may_corrupt(id);
+        let Some(node) = self.nodes.get_mut(&id).filter(|_| may_corrupt) else { return false };
+        let is_corrupt = node.disks.corrupt_snapshot(&mut planned.rng());
+        if is_corrupt {
             node.disk_state = DiskState::Suspect;
-            self.counts.add(Counter::SnapshotDamaged);
+            self.counts.add(Counter::SnapshotCorrupted);
         }
-        is_damaged
+        is_corrupt
     }
 
     /// Whether a node's disk may be corrupted. Only one disk may be lost at a time.
-    fn may_damage(&self, id: NodeId) -> bool {
+    fn may_corrupt(&self, id: NodeId) -> bool {
         let none_is_lost = self.nodes.values().all(|node| node.disk_state != DiskState::Lost);
         let is_sound = self.nodes.get(&id).is_some_and(|node| node.disk_state == DiskState::Sound);
         none_is_lost && is_sound && self.can_lose(id)
@@ -66,8 +66,8 @@ impl World {
     /// Handles a node that correctly refused to start on a corrupt disk. The operator will replace
     /// it.
     pub(super) fn handle_rejected_start(&mut self, id: NodeId, error: &str) {
-        self.note_of(id, "lost", error);
-        self.counts.add(Counter::DamageRejected);
+        self.trace_node(id, "lost", error);
+        self.counts.add(Counter::CorruptionRejected);
         self.mark_lost(id);
     }
 
@@ -157,7 +157,7 @@ impl World {
     fn can_lose(&self, id: NodeId) -> bool {
         self.is_up(id)
             && self.committed_membership.1.members.contains_key(&id)
-            && self.has_quorum_without(Some(id), self.memberships_in_force().iter())
+            && self.has_quorum_without(Some(id), self.active_memberships().iter())
     }
 
     /// Whether every membership has a quorum without the lost nodes and `also_lost`.

@@ -169,7 +169,7 @@ enum WorldEvent {
         to: NodeId,
         only_to_run: Option<u64>,
         bytes: Bytes,
-        is_damaged: bool,
+        is_corrupt: bool,
     },
     /// A node's transport reports that a peer's process has exited.
     PeerGone { to: NodeId, peer: NodeId, incarnation: Incarnation },
@@ -202,7 +202,7 @@ enum WorldEvent {
     /// A watch client takes its next step.
     WatchStep { client: usize },
     /// A node's watch hub thread runs.
-    GiveChanges { node: NodeId, process_run: u64 },
+    RunWatchHub { node: NodeId, process_run: u64 },
     /// A node sends updates on a watch connection.
     SendUpdates { client: usize, connection: u64 },
     /// A node reads history for a watch connection, or delivers the batch that it has read.
@@ -292,9 +292,9 @@ impl World {
     fn begin(&mut self) {
         let membership = self.setup.membership();
         self.committed_membership.1 = membership.clone();
-        let first_members: Vec<NodeId> = membership.members.keys().copied().collect();
+        let initial_members: Vec<NodeId> = membership.members.keys().copied().collect();
         let bootstrap = SnapshotMeta::bootstrap(membership);
-        for id in first_members {
+        for id in initial_members {
             self.add_node(id, bootstrap.clone());
         }
         for client in 0..self.setup.clients {
@@ -321,15 +321,15 @@ impl World {
             WorldEvent::Wakeup { node, process_run } => self.wake(node, process_run)?,
             WorldEvent::FrameArrives { to, only_to_run: Some(run), .. }
                 if self.process_run_of(to) != Some(run) => {}
-            WorldEvent::FrameArrives { from, to, bytes, is_damaged: true, .. } => {
-                self.reject_damaged(from, to, &bytes)?
+            WorldEvent::FrameArrives { from, to, bytes, is_corrupt: true, .. } => {
+                self.reject_corrupt(from, to, &bytes)?
             }
             WorldEvent::FrameArrives {
                 from,
                 sender_incarnation,
                 to,
                 bytes,
-                is_damaged: false,
+                is_corrupt: false,
                 ..
             } => self.arrive(from, sender_incarnation, to, &bytes)?,
             WorldEvent::PeerGone { to, peer, incarnation } => {
@@ -351,8 +351,8 @@ impl World {
             WorldEvent::LeaseRequest => self.send_lease_request()?,
             WorldEvent::UserRequests => self.send_user_requests()?,
             WorldEvent::WatchStep { client } => self.step_watch_client(client),
-            WorldEvent::GiveChanges { node, process_run } => {
-                self.give_changes(node, process_run)?
+            WorldEvent::RunWatchHub { node, process_run } => {
+                self.run_watch_hub(node, process_run)?
             }
             WorldEvent::SendUpdates { client, connection } => {
                 self.send_updates(client, connection)?
@@ -360,7 +360,7 @@ impl World {
             WorldEvent::ReadHistory { connection } => self.read_history(connection)?,
             WorldEvent::LateRequest { client, node, process_run, request } => {
                 if self.process_run_of(node) == Some(process_run) {
-                    self.send_when_awake(client, node, *request)?;
+                    self.send_after_pause(client, node, *request)?;
                 }
             }
             WorldEvent::ClientRetry { client, request } => {
@@ -382,7 +382,7 @@ impl World {
         if self.event_rate.1 <= MAX_EVENTS_PER_SECOND {
             return Ok(());
         }
-        Err(Failure::Flooded(format!(
+        Err(Failure::MessageStorm(format!(
             "more than {MAX_EVENTS_PER_SECOND} events within second {second}"
         )))
     }
@@ -392,12 +392,12 @@ impl World {
     }
 
     /// Adds a cluster-wide line to the trace.
-    fn note<D: Display + ?Sized>(&mut self, what: &'static str, detail: &D) {
-        self.trace.note(self.now, None, what, detail);
+    fn trace_cluster<D: Display + ?Sized>(&mut self, what: &'static str, detail: &D) {
+        self.trace.record(self.now, None, what, detail);
     }
 
     /// Adds a line about a node to the trace.
-    fn note_of<D: Display + ?Sized>(&mut self, node: NodeId, what: &'static str, detail: &D) {
-        self.trace.note(self.now, Some(node), what, detail);
+    fn trace_node<D: Display + ?Sized>(&mut self, node: NodeId, what: &'static str, detail: &D) {
+        self.trace.record(self.now, Some(node), what, detail);
     }
 }

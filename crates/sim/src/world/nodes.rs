@@ -35,7 +35,7 @@ pub(super) struct Node {
     /// Disk reads are slow until then.
     pub(super) slow_reads_until: Time,
     /// Apply is stalled until then.
-    pub(super) hangs_until: Time,
+    pub(super) apply_stalled_until: Time,
     /// A disk failure that has been armed.
     pub(super) disk_failure: Option<DiskFailure>,
     /// The downtime before the process restarts, in microseconds.
@@ -56,7 +56,7 @@ pub(super) struct Node {
     /// When the node was added.
     pub(super) added_at: Time,
     /// Its process never restarts.
-    pub(super) stays_dead: bool,
+    pub(super) is_permanently_down: bool,
     /// Whether the machine is on, in which case connections to an exited process are refused.
     pub(super) is_machine_on: bool,
     /// The peers that the transport will soon report as unreachable.
@@ -123,14 +123,16 @@ impl Node {
     pub(super) fn recheck_disk(&mut self) {
         if self.disk_state == DiskState::Suspect
             && self.is_up()
-            && self.disks.forget_harmless_damage()
+            && self.disks.forget_harmless_corruption()
         {
             self.disk_state = DiskState::Sound;
         }
     }
 
     fn may_start(&self) -> bool {
-        !self.is_up() && !self.stays_dead && (self.disk_state != DiskState::Lost || self.is_wiped)
+        !self.is_up()
+            && !self.is_permanently_down
+            && (self.disk_state != DiskState::Lost || self.is_wiped)
     }
 }
 
@@ -148,7 +150,7 @@ impl World {
             paused_until: Time(0),
             slow_until: Time(0),
             slow_reads_until: Time(0),
-            hangs_until: Time(0),
+            apply_stalled_until: Time(0),
             disk_failure: None,
             down_us: 0,
             unreported_syncs: None,
@@ -158,7 +160,7 @@ impl World {
             replacement: None,
             full_until: Time(0),
             added_at: self.now,
-            stays_dead: false,
+            is_permanently_down: false,
             is_machine_on: true,
             reporting_unreachable: BTreeSet::new(),
             peer_gone_at: None,
@@ -178,7 +180,7 @@ impl World {
     /// Starts a node's process.
     pub(super) fn boot(&mut self, id: NodeId) -> Result<(), Failure> {
         if self.is_wiped(id) && self.is_known_to_peers(id) {
-            self.note_of(id, "lost", "its peers know it with another storage id");
+            self.trace_node(id, "lost", "its peers know it with another storage id");
             self.counts.add(Counter::WipedRejectedStart);
             self.restart_later(id);
             return Ok(());
@@ -201,7 +203,7 @@ impl World {
             #[cfg(feature = "planted-bugs")]
             mutation: self.mutation,
         };
-        let clock_time = node.clock.shows(self.now);
+        let clock_time = node.clock.local_time(self.now);
         let Booted { recovered_log, observations, process } =
             Process::boot(&config, &mut node.disks, clock_time);
         if node.is_wiped {
@@ -211,7 +213,7 @@ impl World {
             self.observe(&Fact::Booted { node: id, found })?;
             self.counts.add_many(Counter::CutOffGroup, u64::from(found.cut_off_bytes > 0));
             let (hard_state, last) = (found.hard_state, found.log.last());
-            self.note_of(
+            self.trace_node(
                 id,
                 "boot",
                 &format_args!("run {process_run}, {hard_state}, log up to {last}"),
@@ -222,17 +224,17 @@ impl World {
         let process = match process {
             Ok(process) => process,
             Err(error) if node.disks.has_failed() => {
-                self.note_of(id, "died", &format_args!("while starting: {error}"));
+                self.trace_node(id, "died", &format_args!("while starting: {error}"));
                 return self.handle_disk_failure(id);
             }
             Err(error) if node.disks.is_space_error(&error.to_string()) => {
                 node.disks.kill();
-                self.note_of(id, "died", &format_args!("while starting: {error}"));
+                self.trace_node(id, "died", &format_args!("while starting: {error}"));
                 self.counts.add(Counter::DiskFullDeath);
                 self.restart_later(id);
                 return Ok(());
             }
-            Err(error) if node.disks.is_damage_error(&error.to_string()) => {
+            Err(error) if node.disks.is_corruption_error(&error.to_string()) => {
                 self.handle_rejected_start(id, &error.to_string());
                 return Ok(());
             }
@@ -272,7 +274,7 @@ impl World {
         self.counts.add_many(Counter::CrashWhileJoint, u64::from(was_joint));
         let was_installing = node.process.as_ref().is_some_and(Process::is_installing);
         self.counts.add_many(Counter::CrashWhileInstalling, u64::from(was_installing));
-        self.trace.note(self.now, Some(id), "crash", &crash_kind);
+        self.trace.record(self.now, Some(id), "crash", &crash_kind);
         node.process = None;
         node.disk_failure = None;
         node.fails_next_group = false;

@@ -31,7 +31,7 @@ impl World {
                 self.observe(&fact)?;
             }
             if let Observation::Applying(entries) = &observation {
-                self.note_expired_leases(entries, known)?;
+                self.record_expired_leases(entries, known)?;
             }
         }
         Ok(())
@@ -42,14 +42,14 @@ impl World {
             Observation::Synced(group) => {
                 self.count_group(id, group);
                 let group = Group(group);
-                self.trace.note_value(self.now, id, "synced", &group, || group.to_string());
+                self.trace.record_value(self.now, id, "synced", &group, || group.to_string());
             }
             Observation::Applying(entries) => {
                 entries.iter().for_each(|entry| self.count_committed(entry));
                 if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
                     let (first, last) = (first.position(), last.position());
-                    let words = || format!("{first} to {last}");
-                    self.trace.note_value(self.now, id, "apply", &(first, last), words);
+                    let text = || format!("{first} to {last}");
+                    self.trace.record_value(self.now, id, "apply", &(first, last), text);
                 }
             }
             Observation::Installed(meta) => {
@@ -59,23 +59,23 @@ impl World {
                 let log_continues = last > meta.position.index;
                 self.counts.add_many(Counter::InstallBehindEntries, u64::from(log_continues));
                 self.counts.add_many(Counter::InstalledUnderLoad, u64::from(self.is_catching_up()));
-                self.note_of(id, "install", meta);
-                self.note_installation(id);
+                self.trace_node(id, "install", meta);
+                self.record_installation(id);
             }
             Observation::SnapshotTaken => {
                 self.counts.add(Counter::SnapshotTaken);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.recheck_disk();
                 }
-                self.note_of(id, "snapshot", "taken");
+                self.trace_node(id, "snapshot", "taken");
             }
             Observation::Hashed(_, hash) => {
                 self.counts.add(Counter::HashCompared);
-                self.note_of(id, "hash", hash);
+                self.trace_node(id, "hash", hash);
             }
             Observation::Purging { last, .. } => {
                 self.counts.add(Counter::Purge);
-                self.note_of(id, "purge", &format_args!("up to {last}"));
+                self.trace_node(id, "purge", &format_args!("up to {last}"));
             }
             Observation::Writing(_) => {}
         }

@@ -79,10 +79,11 @@ impl Setup {
         let heartbeat_ms = rng.between(15, 100);
         let election_ms = heartbeat_ms * rng.between(4, 12);
         let apply_ms = rng.fork("apply").between(100, 3_000);
-        let least = options.least_limits;
-        let limits = if least { options::least_limits() } else { limits(rng) };
-        let driver_limits = if least { options::least_driver_limits() } else { driver_limits(rng) };
-        let catches_up_under_load = !least && rng.fork("catch up").one_in(3);
+        let is_minimal = options.least_limits;
+        let limits = if is_minimal { options::least_limits() } else { limits(rng) };
+        let driver_limits =
+            if is_minimal { options::min_driver_limits() } else { driver_limits(rng) };
+        let catches_up_under_load = !is_minimal && rng.fork("catch up").one_in(3);
         let (limits, driver_limits) = match catches_up_under_load {
             true => for_catch_up(limits, driver_limits),
             false => (limits, driver_limits),
@@ -122,7 +123,7 @@ impl Setup {
                 clock_interval: Duration::from_millis(300),
                 ..LeaseTiming::new(election_timeout)
             },
-            watch_limits: watch_limits(&mut rng.fork("watches"), least),
+            watch_limits: watch_limits(&mut rng.fork("watches"), is_minimal),
         }
     }
 
@@ -175,15 +176,15 @@ fn auto_compaction(rng: &mut Rng) -> Option<AutoCompaction> {
 
 /// In every other run, and with minimal limits, the watch limits are so small that watchers often
 /// fall behind.
-fn watch_limits(rng: &mut Rng, least: bool) -> Option<WatchConfig> {
-    let mut at_most = |most| if least { 1 } else { rng.between(1, most) };
+fn watch_limits(rng: &mut Rng, is_minimal: bool) -> Option<WatchConfig> {
+    let mut up_to = |max| if is_minimal { 1 } else { rng.between(1, max) };
     let limits = WatchConfig {
-        live_changes: at_most(20) as usize,
-        live_revision: at_most(20) as u32,
-        history_changes: at_most(50) as usize,
-        queue_bytes: at_most(4_000) as usize,
+        live_changes: up_to(20) as usize,
+        live_revision: up_to(20) as u32,
+        history_changes: up_to(50) as usize,
+        queue_bytes: up_to(4_000) as usize,
     };
-    (least || rng.one_in(2)).then_some(limits)
+    (is_minimal || rng.one_in(2)).then_some(limits)
 }
 
 /// Limits that are small enough to be reached in a short run.

@@ -35,8 +35,8 @@ impl World {
             _ => {}
         }
         let bytes = codec::encode(frame);
-        let words = || format!("to {to}: {frame}");
-        self.trace.note_value(self.now, from, "send", &(to, &bytes), words);
+        let text = || format!("to {to}: {frame}");
+        self.trace.record_value(self.now, from, "send", &(to, &bytes), text);
         let lane = lane_of(&frame.body);
         match self.network.send(self.now, from, to, lane) {
             Delivery::Lost { cut } => self.handle_lost(from, to, lane, cut),
@@ -55,7 +55,7 @@ impl World {
                 let copies = [Some((at, None)), duplicate_at.map(|at| (at, present_run))];
                 for (at, only_to_run) in copies.into_iter().flatten() {
                     let flipped = self.network.flipped_bit(bytes.len());
-                    let (bytes, is_damaged) = match flipped {
+                    let (bytes, is_corrupt) = match flipped {
                         Some(bit) => (with_flipped_bit(&bytes, bit), true),
                         None => (bytes.clone(), false),
                     };
@@ -65,7 +65,7 @@ impl World {
                         to,
                         only_to_run,
                         bytes,
-                        is_damaged,
+                        is_corrupt,
                     };
                     self.queue.push(at, arrival);
                 }
@@ -77,7 +77,7 @@ impl World {
     /// Handles a lost frame. Both ends eventually detect a cut link, since a connection needs both
     /// directions. They only sometimes detect the loss of a single frame.
     fn handle_lost(&mut self, from: NodeId, to: NodeId, lane: Lane, cut: bool) {
-        self.trace.note_value(self.now, from, "lost", &to, || format!("to {to}"));
+        self.trace.record_value(self.now, from, "lost", &to, || format!("to {to}"));
         if lane == Lane::Snapshot {
             self.counts.add(Counter::SnapshotStreamBroken);
         } else {
@@ -108,8 +108,8 @@ impl World {
                 return Err(Failure::Panicked(what));
             }
         };
-        let words = || format!("from {from}: {frame}");
-        self.trace.note_value(self.now, to, "receive", &from, words);
+        let text = || format!("from {from}: {frame}");
+        self.trace.record_value(self.now, to, "receive", &from, text);
         self.count_arrival(to, &frame);
         let event = TransportEvent::Frame { from, incarnation: sender_incarnation, frame };
         if !self.deliver(to, event) {
@@ -120,7 +120,7 @@ impl World {
 
     /// Handles a frame with a flipped bit, which the transport must detect before it closes the
     /// connection.
-    pub(super) fn reject_damaged(
+    pub(super) fn reject_corrupt(
         &mut self,
         from: NodeId,
         to: NodeId,
@@ -129,7 +129,7 @@ impl World {
         if let Ok(frame) = codec::decode(bytes) {
             return Err(Failure::Accepted(format!("{to} accepted from {from}: {frame}")));
         }
-        self.counts.add(Counter::FrameDamaged);
+        self.counts.add(Counter::FrameCorrupted);
         self.schedule_unreachable(from, to);
         self.schedule_unreachable(to, from);
         Ok(())
@@ -150,7 +150,7 @@ impl World {
         node.reporting_unreachable.remove(&peer);
         if self.deliver(to, TransportEvent::PeerUnreachable(peer)) {
             self.counts.add(Counter::PeerUnreachable);
-            self.note_of(to, "broken", &format_args!("stream to {peer}"));
+            self.trace_node(to, "broken", &format_args!("stream to {peer}"));
         }
         Ok(())
     }
@@ -194,7 +194,7 @@ impl World {
                 node.peer_gone_at = Some(self.now);
             }
             self.counts.add(Counter::PeerGone);
-            self.note_of(to, "gone", &format_args!("{peer}, incarnation {incarnation}"));
+            self.trace_node(to, "gone", &format_args!("{peer}, incarnation {incarnation}"));
         }
         Ok(())
     }
@@ -202,7 +202,11 @@ impl World {
     /// Falsely notifies a node that a peer's process has exited. A transport concludes this when
     /// all connections to the peer are closed and a new one is refused, but a firewall, for
     /// example, can refuse connections too.
-    pub(super) fn report_gone_falsely(&mut self, to: NodeId, peer: NodeId) -> Result<(), Failure> {
+    pub(super) fn report_false_peer_gone(
+        &mut self,
+        to: NodeId,
+        peer: NodeId,
+    ) -> Result<(), Failure> {
         let Some(other) = self.nodes.get(&peer).filter(|other| other.is_up_unwiped()) else {
             return Ok(());
         };
@@ -224,9 +228,9 @@ impl World {
 }
 
 fn with_flipped_bit(bytes: &Bytes, bit: usize) -> Bytes {
-    let mut damaged = bytes.to_vec();
-    damaged[bit / 8] ^= 1 << (bit % 8);
-    damaged.into()
+    let mut corrupted = bytes.to_vec();
+    corrupted[bit / 8] ^= 1 << (bit % 8);
+    corrupted.into()
 }
 
 fn lane_of(body: &FrameBody) -> Lane {
@@ -312,9 +316,9 @@ impl World {
         let rejected = match accepted {
             Err(error) => Some((true, error)),
             Ok(()) => {
-                let answer = server_identity.welcome();
+                let response = server_identity.welcome();
                 let checked = client_identity.check_welcome(
-                    &answer,
+                    &response,
                     to,
                     self.recorded_storage_id(client, to),
                 );
@@ -323,7 +327,7 @@ impl World {
         };
         let Some((by_peer, error)) = rejected else { return true };
         if self.failed_handshakes.insert((from, client_identity.incarnation, to)) {
-            self.note_of(from, "rejected", &format_args!("by {to}: {error}"));
+            self.trace_node(from, "rejected", &format_args!("by {to}: {error}"));
             match error {
                 HandshakeError::Removed { .. } => self.counts.add(Counter::RemovedRejected),
                 _ => self.counts.add(Counter::WipedRejected),

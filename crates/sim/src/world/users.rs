@@ -34,7 +34,7 @@ impl World {
         for request in requests {
             let running = self.running();
             if let Some(&node) = self.users.pick(&running) {
-                self.send_when_awake(USER_CLIENT, node, request)?;
+                self.send_after_pause(USER_CLIENT, node, request)?;
             }
         }
         Ok(())

@@ -143,8 +143,8 @@ impl World {
     /// Performs a client's next step.
     pub(super) fn step_watch_client(&mut self, number: usize) {
         let client = &mut self.watches.clients[number];
-        let pause_us = client.rng.between(STEP_US.0, STEP_US.1);
-        self.queue.push(Time(self.now.0 + pause_us), WorldEvent::WatchStep { client: number });
+        let think_us = client.rng.between(STEP_US.0, STEP_US.1);
+        self.queue.push(Time(self.now.0 + think_us), WorldEvent::WatchStep { client: number });
         if self.phase != Phase::Chaos {
             return self.move_to_healed(number);
         }
@@ -155,7 +155,7 @@ impl World {
             0 => client.connection = None,
             1 | 2 => self.connect_anywhere(number),
             3..7 if client.watches.len() < MAX_WATCHES => self.open_watch(number),
-            7 => self.end_watch(number),
+            7 => self.cancel_watch(number),
             8..12 => self.request_progress(number),
             12 => {
                 let slow_us = client.rng.between(1, SLOW_US);
@@ -206,7 +206,7 @@ impl World {
             is_up_to_date: false,
         });
         let watches: Vec<u64> = client.watches.keys().copied().collect();
-        self.counts.add_many(Counter::WatchContinued, watches.len() as u64);
+        self.counts.add_many(Counter::WatchResumed, watches.len() as u64);
         watches.into_iter().for_each(|watch| self.start_watch(number, watch));
         if self.phase == Phase::Chaos && self.watches.clients[number].rng.one_in(2) {
             self.request_progress(number);
@@ -256,13 +256,13 @@ impl World {
             request.start_revision = *next;
         }
         let (node, from) = (connection.node, *next);
-        let words = || format!("watch {watch} of client {number} starts at revision {from}");
-        self.trace.note_value(self.now, node, "watch", &(watch, from), words);
+        let text = || format!("watch {watch} of client {number} starts at revision {from}");
+        self.trace.record_value(self.now, node, "watch", &(watch, from), text);
         self.schedule_updates(number, 0);
     }
 
     /// Cancels a client's oldest watch.
-    fn end_watch(&mut self, number: usize) {
+    fn cancel_watch(&mut self, number: usize) {
         let client = &mut self.watches.clients[number];
         let Some((watch, _)) = client.watches.pop_first() else { return };
         let Some(connection) = &mut client.connection else { return };
@@ -326,13 +326,13 @@ impl World {
     }
 
     /// Runs a node's watch hub thread.
-    pub(super) fn give_changes(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
+    pub(super) fn run_watch_hub(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process_run == process_run)
         else {
             return Ok(());
         };
         if node.paused_until > self.now {
-            self.queue.push(node.paused_until, WorldEvent::GiveChanges { node: id, process_run });
+            self.queue.push(node.paused_until, WorldEvent::RunWatchHub { node: id, process_run });
             return Ok(());
         }
         node.hub_scheduled = false;
@@ -363,7 +363,7 @@ impl World {
                 self.read_history_for(number);
                 return Ok(());
             };
-            self.take_update(number, &update)?;
+            self.deliver_update(number, &update)?;
             let client = &mut self.watches.clients[number];
             // A wrong progress notification does harm only if the client resumes from it.
             let is_progress = matches!(update, WatchUpdate::Progress { .. });
@@ -379,7 +379,7 @@ impl World {
     }
 
     /// Delivers an update to a client.
-    fn take_update(&mut self, number: usize, update: &WatchUpdate) -> Result<(), Failure> {
+    fn deliver_update(&mut self, number: usize, update: &WatchUpdate) -> Result<(), Failure> {
         let client = &mut self.watches.clients[number];
         let connection = client.connection.as_mut().expect("the update came on a connection");
         let node = connection.node;
@@ -421,8 +421,8 @@ impl World {
                 }
             };
             self.counts.add_many(counter, times);
-            let words = || format!("watch {watch}: {times} × {}", counter.label());
-            self.trace.note_value(self.now, node, "watch", &(watch, known.next, times), words);
+            let text = || format!("watch {watch}: {times} × {}", counter.label());
+            self.trace.record_value(self.now, node, "watch", &(watch, known.next, times), text);
             self.checks.observe(&fact).map_err(Failure::Violated)?;
             if matches!(update, WatchUpdate::Compacted { .. }) {
                 client.watches.remove(&watch);
@@ -460,11 +460,11 @@ impl World {
         let (at, step) = match step {
             step if node.paused_until > self.now => (node.paused_until, step),
             ReadStep::Waiting(reader) => {
-                let piece = reader.read().map_err(|error| cannot_read(id, &error))?;
-                (Time(self.now.0 + self.watches.thread_delay_us()), ReadStep::Done(piece))
+                let batch = reader.read().map_err(|error| cannot_read(id, &error))?;
+                (Time(self.now.0 + self.watches.thread_delay_us()), ReadStep::Done(batch))
             }
-            ReadStep::Done(piece) => {
-                piece.deliver();
+            ReadStep::Done(batch) => {
+                batch.deliver();
                 self.schedule_woken(id);
                 return Ok(());
             }
@@ -488,7 +488,7 @@ impl World {
     }
 
     /// Records that a snapshot replaced a node's state, so its watchers may be missing changes.
-    pub(super) fn note_installation(&mut self, id: NodeId) {
+    pub(super) fn record_installation(&mut self, id: NodeId) {
         let connections = self.watches.clients.iter_mut().flat_map(|it| &mut it.connection);
         connections.filter(|it| it.node == id).for_each(|it| it.is_up_to_date = false);
     }
@@ -521,14 +521,14 @@ impl World {
                 missing.push(format!("client {number} is waiting for a progress notification"));
             }
         }
-        missing.extend(self.forgotten_watchers());
+        missing.extend(self.leaked_watchers());
         missing
     }
 
     /// Leaked watchers: those that a node still has after their clients cancelled them. The node
     /// would retain compacted history for them.
-    fn forgotten_watchers(&self) -> Vec<String> {
-        let mut forgotten = Vec::new();
+    fn leaked_watchers(&self) -> Vec<String> {
+        let mut leaked = Vec::new();
         for (id, node) in &self.nodes {
             let Some(process) = &node.process else { continue };
             let connections = self.watches.clients.iter().filter_map(|it| it.connection.as_ref());
@@ -536,10 +536,10 @@ impl World {
             let expected: usize = here.map(|connection| connection.watchers.len()).sum();
             let found = process.watches.counts().watchers;
             if found != expected as u64 {
-                forgotten.push(format!("{id} has {found} watchers, but clients have {expected}"));
+                leaked.push(format!("{id} has {found} watchers, but clients have {expected}"));
             }
         }
-        forgotten
+        leaked
     }
 }
 

@@ -28,8 +28,9 @@ impl World {
             return Ok(());
         };
         let Some(process) = &mut node.process else { return Ok(()) };
-        let hangs_until = if worker == Worker::Apply { node.hangs_until } else { Time(0) };
-        let waits_until = node.paused_until.max(hangs_until);
+        let apply_stalled_until =
+            if worker == Worker::Apply { node.apply_stalled_until } else { Time(0) };
+        let waits_until = node.paused_until.max(apply_stalled_until);
         if waits_until > self.now {
             // The run is postponed to the end of the pause.
             self.queue.push(waits_until, WorldEvent::RunWorker { node: id, process_run, worker });
@@ -42,7 +43,7 @@ impl World {
         let slow_reads_us = node.slow_reads_until.0.saturating_sub(self.now.0).max(chunk_us);
         let duration_us =
             node.timing.duration_us(worker, node.slow_until > self.now, slow_reads_us);
-        let clock_time = node.clock.shows(self.now);
+        let clock_time = node.clock.local_time(self.now);
         // If the disk may fail this operation, the run takes no simulated time, so that the error
         // is handled while the fault that caused it is still active.
         let result = if duration_us == 0 || node.disks.may_fail() {
@@ -55,7 +56,7 @@ impl World {
             }
             process.begin(worker, clock_time)
         };
-        self.trace.note_value(self.now, id, "run", &worker, || worker_name(worker).to_owned());
+        self.trace.record_value(self.now, id, "run", &worker, || worker_name(worker).to_owned());
         // Only a run of the Raft worker changes the core's status.
         self.handle_result(id, result, worker == Worker::Raft)
     }
@@ -92,7 +93,7 @@ impl World {
             self.counts.add_many(Counter::PersistedReplaced, u64::from(is_replaced));
         }
         process.driver.end(worker);
-        self.trace.note_value(self.now, id, "done", &worker, || worker_name(worker).to_owned());
+        self.trace.record_value(self.now, id, "done", &worker, || worker_name(worker).to_owned());
         self.handle_output(id)
     }
 
@@ -115,7 +116,7 @@ impl World {
         match &mut node.process {
             Some(process) if node.paused_until <= now && process.driver.has_idle_work() => {
                 let result = process.idle();
-                self.note_of(id, "run", "idle");
+                self.trace_node(id, "run", "idle");
                 self.handle_result(id, result, false)
             }
             _ => Ok(()),
@@ -153,11 +154,11 @@ impl World {
                 self.handle_output(id)
             }
             Err(error) if has_failed => {
-                self.note_of(id, "died", &error);
+                self.trace_node(id, "died", &error);
                 self.handle_disk_failure(id)
             }
             Err(error) if node.disks.is_space_error(&error) => {
-                self.note_of(id, "died", &error);
+                self.trace_node(id, "died", &error);
                 self.counts.add(Counter::DiskFullDeath);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.down_us = self.delays.between(1_000, 1_000_000);
@@ -171,7 +172,7 @@ impl World {
     /// Handles a process's output: frames, responses and failures.
     pub(super) fn handle_output(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        let clock_time = node.clock.shows(self.now);
+        let clock_time = node.clock.local_time(self.now);
         let Some(process) = &mut node.process else { return Ok(()) };
         if !process.has_output() {
             self.schedule_all(id);
@@ -187,8 +188,8 @@ impl World {
         for (op, outcome) in output.outcomes {
             self.complete_request(op, outcome)?;
         }
-        for answer in output.admin {
-            self.handle_admin_answer(id, &answer)?;
+        for response in output.admin {
+            self.handle_admin_response(id, &response)?;
         }
         self.counts.add_many(Counter::StaleFetch, output.stale_fetches);
         for failure in output.failures {
@@ -200,7 +201,7 @@ impl World {
                 Ok(())
             }
             Some(StopReason::Removed) => {
-                self.note_of(id, "removed", "its removal is committed");
+                self.trace_node(id, "removed", "its removal is committed");
                 self.remove_node(id)
             }
             Some(reason) => Err(Failure::Stopped(format!("{id}: {reason}"))),
@@ -209,10 +210,10 @@ impl World {
 
     /// Handles a retryable disk error.
     fn handle_retryable(&mut self, id: NodeId, failure: &str) -> Result<(), Failure> {
-        self.note_of(id, "rejected", failure);
+        self.trace_node(id, "rejected", failure);
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        let is_past_damage = node.disks.is_past_damage_error(failure);
-        if !is_past_damage && !node.disks.may_fail() {
+        let is_past_corruption = node.disks.is_past_corruption_error(failure);
+        if !is_past_corruption && !node.disks.may_fail() {
             return Err(Failure::Stopped(format!("{id}: {failure}")));
         }
         let has_failed = node.disks.has_failed();
@@ -222,8 +223,8 @@ impl World {
         if disk_failure.is_some() {
             node.disks.forget_failure();
             self.count_disk_failure(disk_failure);
-        } else if is_past_damage || node.disks.is_damaged() {
-            self.counts.add(Counter::DamageRead);
+        } else if is_past_corruption || node.disks.is_corrupt() {
+            self.counts.add(Counter::CorruptionRead);
         }
         Ok(())
     }
@@ -253,7 +254,7 @@ impl World {
                     .leader
                     .map_or("no leader".to_owned(), |leader| format!("leader {leader}"));
                 let (role, hard_state) = (status.role, status.hard_state);
-                self.note_of(id, "role", &format_args!("{role}, {hard_state}, {leader}"));
+                self.trace_node(id, "role", &format_args!("{role}, {hard_state}, {leader}"));
                 self.count_role(id, leadership.map(|(role, ..)| role), role);
             }
         }
@@ -324,7 +325,7 @@ impl World {
             ..
         } = node;
         let Some(process) = process else { return };
-        let (process_run, clock_time) = (*process_run, clock.shows(now));
+        let (process_run, clock_time) = (*process_run, clock.local_time(now));
         for worker in Worker::ALL {
             let is_scheduled = &mut scheduled[worker as usize];
             if !*is_scheduled && process.driver.has_work(worker, clock_time) {
@@ -341,9 +342,9 @@ impl World {
         if !*hub_scheduled && process.watches.has_work() {
             *hub_scheduled = true;
             let at = Time(now.0 + self.watches.thread_delay_us());
-            self.queue.push(at, WorldEvent::GiveChanges { node: id, process_run });
+            self.queue.push(at, WorldEvent::RunWatchHub { node: id, process_run });
         }
-        let wakeup = clock.when(process.driver.next_wakeup());
+        let wakeup = clock.true_time(process.driver.next_wakeup());
         // If the wakeup time has passed, a run was scheduled above.
         if wakeup > now && wakeup < *wakeup_at {
             *wakeup_at = wakeup;
