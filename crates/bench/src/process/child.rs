@@ -1,4 +1,4 @@
-//! One process with its signals and its log.
+//! A child process, with its signals and its log.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -11,31 +11,31 @@ use rustix::process::{Pid, Signal};
 
 use super::ProcessError;
 
-/// The interval for checking whether a process has ended.
+/// The interval for polling whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The time limit for pausing a process. One that has ended never pauses.
-const PAUSE_LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for pausing a process. A process that has exited never pauses.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of log lines in an error.
+/// The number of log lines included in an error.
 const LOG_LINES: usize = 20;
 
-/// How a process is started.
+/// How to start a process.
 #[derive(Clone, Debug)]
 pub struct Spec {
-    /// Its name in messages.
+    /// The name used in error messages.
     pub name: String,
-    /// The program.
+    /// The path of the binary.
     pub program: PathBuf,
     /// Its arguments.
     pub args: Vec<OsString>,
-    /// Its environment variables, in addition to `PATH`. It inherits no others, so that `ETCD_…`
-    /// variables of the test's environment have no effect.
+    /// Its environment variables, in addition to `PATH`. Nothing else is inherited, so `ETCD_…`
+    /// variables in the test's environment have no effect.
     pub env: Vec<(OsString, OsString)>,
     /// The file to which its standard output and error are appended.
     pub log: PathBuf,
 }
 
-/// A process that can be started and ended repeatedly. It is killed when this value is dropped.
+/// A process that can be started and stopped repeatedly. It is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     spec: Spec,
@@ -43,27 +43,27 @@ pub struct Process {
 }
 
 impl Process {
-    /// A process that is not yet started.
+    /// Creates a process without starting it.
     pub fn new(spec: Spec) -> Self {
         Self { spec, child: None }
     }
 
-    /// How it is started.
+    /// The process's specification.
     pub fn spec(&self) -> &Spec {
         &self.spec
     }
 
-    /// How it is started the next time.
+    /// The specification for the next start.
     pub fn spec_mut(&mut self) -> &mut Spec {
         &mut self.spec
     }
 
-    /// Starts it, if it does not run yet.
+    /// Starts the process, unless it is already running.
     ///
     /// # Errors
     ///
-    /// [`ProcessError::NotStarted`] and [`ProcessError::NoDirectory`] (of the log). If the process
-    /// starts and ends immediately, only [`check`](Self::check) returns an error.
+    /// [`ProcessError::NotStarted`], or [`ProcessError::NoDirectory`] for the log. If the process
+    /// starts and exits immediately, only [`check`](Self::check) returns an error.
     pub fn start(&mut self) -> Result<(), ProcessError> {
         if self.child.is_some() {
             return Ok(());
@@ -76,40 +76,40 @@ impl Process {
             program: self.spec.program.display().to_string(),
             source,
         };
-        let for_errors = log.try_clone().map_err(not_started)?;
+        let stderr = log.try_clone().map_err(not_started)?;
         let mut command = Command::new(&self.spec.program);
         command.args(&self.spec.args).env_clear();
         if let Some(path) = std::env::var_os("PATH") {
             command.env("PATH", path);
         }
         command.envs(self.spec.env.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).stdout(log).stderr(for_errors);
+        command.stdin(Stdio::null()).stdout(log).stderr(stderr);
         self.child = Some(command.spawn().map_err(not_started)?);
         Ok(())
     }
 
-    /// The process's id, while it runs.
+    /// The process id, while the process is running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Whether it was started, and no method has ended it or noticed its end since then.
+    /// Whether the process was started and is not known to have exited.
     pub fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Checks that it has not ended by itself. Succeeds if it was not started.
+    /// Checks that the process has not exited unexpectedly. Succeeds if it was never started.
     ///
     /// # Errors
     ///
-    /// [`ProcessError::Ended`], with the end of its log.
+    /// [`ProcessError::Exited`], with the tail of its log.
     pub fn check(&mut self) -> Result<(), ProcessError> {
         let Some(child) = &mut self.child else { return Ok(()) };
         match child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => {
                 self.child = None;
-                Err(ProcessError::Ended {
+                Err(ProcessError::Exited {
                     name: self.spec.name.clone(),
                     status: status.to_string(),
                     log: self.log_end(),
@@ -119,7 +119,7 @@ impl Process {
         }
     }
 
-    /// Kills it (SIGKILL), if it runs. It cannot flush any buffer.
+    /// Sends SIGKILL if the process is running, so that it cannot flush any buffer.
     ///
     /// # Errors
     ///
@@ -136,24 +136,24 @@ impl Process {
         }
     }
 
-    /// Stops it (SIGTERM) and waits until it has ended.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
     ///
-    /// [`ProcessError::NotRunning`], [`ProcessError::NoSignal`], and [`ProcessError::TooLate`] if
-    /// it still runs after the limit.
-    pub fn stop(&mut self, limit: Duration) -> Result<ExitStatus, ProcessError> {
+    /// [`ProcessError::NotRunning`], [`ProcessError::NoSignal`], or [`ProcessError::TimedOut`] if
+    /// the process is still running after `timeout`.
+    pub fn stop(&mut self, timeout: Duration) -> Result<ExitStatus, ProcessError> {
         self.signal(Signal::TERM)?;
-        self.wait(limit)
+        self.wait(timeout)
     }
 
-    /// Waits until it has ended.
+    /// Waits for the process to exit.
     ///
     /// # Errors
     ///
     /// See [`stop`](Self::stop).
-    pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus, ProcessError> {
-        let began = Instant::now();
+    pub fn wait(&mut self, timeout: Duration) -> Result<ExitStatus, ProcessError> {
+        let started = Instant::now();
         loop {
             let Some(child) = &mut self.child else { return Err(self.not_running()) };
             match child.try_wait() {
@@ -161,11 +161,11 @@ impl Process {
                     self.child = None;
                     return Ok(status);
                 }
-                Ok(None) if began.elapsed() >= limit => {
-                    return Err(ProcessError::TooLate {
-                        what: format!("the end of {}", self.spec.name),
-                        limit,
-                        last: "it still runs".into(),
+                Ok(None) if started.elapsed() >= timeout => {
+                    return Err(ProcessError::TimedOut {
+                        what: format!("{} to exit", self.spec.name),
+                        timeout,
+                        last: "it is still running".into(),
                         log: self.log_end(),
                     });
                 }
@@ -175,8 +175,8 @@ impl Process {
         }
     }
 
-    /// Pauses it (SIGSTOP). To its peers it looks like a machine that hangs. Waits until it is
-    /// paused, since a later signal could otherwise overtake this one.
+    /// Sends SIGSTOP, which makes the process look like a hung machine to its peers. Waits until it
+    /// has stopped, because a later signal could otherwise overtake this one.
     ///
     /// # Errors
     ///
@@ -184,8 +184,8 @@ impl Process {
     pub fn pause(&self) -> Result<(), ProcessError> {
         self.signal(Signal::STOP)?;
         let pid = self.pid().ok_or_else(|| self.not_running())?;
-        let began = Instant::now();
-        while !is_paused(pid) && began.elapsed() < PAUSE_LIMIT {
+        let started = Instant::now();
+        while !is_paused(pid) && started.elapsed() < PAUSE_TIMEOUT {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
@@ -231,7 +231,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // A process that cannot be killed has already ended.
+        // If the process cannot be killed, it has already exited.
         let _ = self.kill();
     }
 }
@@ -247,7 +247,7 @@ fn last_lines(path: &Path, count: usize) -> String {
     }
 }
 
-/// Whether a process is paused, by its state in `proc_pid_stat(5)`.
+/// Whether a process is stopped, according to `proc_pid_stat(5)`.
 fn is_paused(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, state)| state.trim_start().starts_with('T'))
@@ -257,7 +257,7 @@ fn is_paused(pid: u32) -> bool {
 mod tests {
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn shell(directory: &Path, script: &str) -> Process {
         Process::new(Spec {
@@ -270,49 +270,49 @@ mod tests {
     }
 
     fn wait_for_output(process: &Process, word: &str) {
-        let began = Instant::now();
+        let started = Instant::now();
         while !process.log_end().contains(word) {
-            assert!(began.elapsed() < LIMIT, "never printed {word}: {}", process.log_end());
+            assert!(started.elapsed() < TIMEOUT, "never printed {word}: {}", process.log_end());
             thread::sleep(POLL_INTERVAL);
         }
     }
 
     #[test]
     fn a_process_is_stopped_paused_and_killed() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let script = "trap 'echo stopped; exit 3' TERM; echo ready; while :; do sleep 0.01; done";
         let mut process = shell(directory.path(), script);
-        process.start().expect("starts");
+        process.start().expect("start process");
         wait_for_output(&process, "ready");
-        process.check().expect("runs");
-        assert_eq!(process.stop(LIMIT).expect("stops").code(), Some(3));
+        process.check().expect("process should be running");
+        assert_eq!(process.stop(TIMEOUT).expect("stop process").code(), Some(3));
         assert!(process.log_end().ends_with("stopped"));
-        assert!(matches!(process.stop(LIMIT), Err(ProcessError::NotRunning { .. })));
+        assert!(matches!(process.stop(TIMEOUT), Err(ProcessError::NotRunning { .. })));
 
-        process.start().expect("starts again");
-        process.pause().expect("pauses");
-        let too_late =
+        process.start().expect("restart process");
+        process.pause().expect("pause process");
+        let timed_out =
             process.stop(Duration::from_millis(50)).expect_err("a paused process does not stop");
-        assert!(too_late.to_string().contains("the end of shell"), "{too_late}");
-        process.resume().expect("resumes");
-        process.wait(LIMIT).expect("it gets the signal now");
+        assert!(timed_out.to_string().contains("shell to exit"), "{timed_out}");
+        process.resume().expect("resume process");
+        process.wait(TIMEOUT).expect("handle the pending SIGTERM");
 
-        process.start().expect("starts again");
-        process.kill().expect("killed");
+        process.start().expect("restart process");
+        process.kill().expect("kill process");
         process.kill().expect("a second kill does nothing");
         assert!(!process.is_started());
     }
 
     #[test]
-    fn an_unexpected_end_is_reported_with_the_log() {
-        let directory = tempfile::tempdir().expect("a directory");
+    fn an_unexpected_exit_is_reported_with_the_log() {
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut process = shell(directory.path(), "echo last words $WORD; exit 7");
-        process.start().expect("starts");
-        let began = Instant::now();
+        process.start().expect("start process");
+        let started = Instant::now();
         let error = loop {
             match process.check() {
                 Err(error) => break error,
-                Ok(()) => assert!(began.elapsed() < LIMIT, "never ended"),
+                Ok(()) => assert!(started.elapsed() < TIMEOUT, "the process never exited"),
             }
             thread::sleep(POLL_INTERVAL);
         };
@@ -321,8 +321,8 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_is_named() {
-        let directory = tempfile::tempdir().expect("a directory");
+    fn a_missing_binary_is_named() {
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut process = shell(directory.path(), "");
         process.spec_mut().program = "/nowhere/balsa".into();
         let error = process.start().expect_err("the program does not exist");
@@ -331,11 +331,11 @@ mod tests {
 
     #[test]
     fn a_dropped_process_is_killed() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut process = shell(directory.path(), "while :; do sleep 0.01; done");
-        process.start().expect("starts");
-        let pid = process.pid().expect("runs");
+        process.start().expect("start process");
+        let pid = process.pid().expect("process should be running");
         drop(process);
-        assert!(!Path::new(&format!("/proc/{pid}")).exists(), "{pid} still runs");
+        assert!(!Path::new(&format!("/proc/{pid}")).exists(), "{pid} is still running");
     }
 }

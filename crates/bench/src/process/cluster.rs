@@ -1,4 +1,4 @@
-//! A cluster of several processes.
+//! A cluster of node processes.
 
 use std::ffi::OsString;
 use std::net::Ipv4Addr;
@@ -12,16 +12,16 @@ use super::child::{Process, Spec};
 use super::{ProcessError, loopback};
 use crate::client::Connection;
 
-/// The interval for checking a condition.
+/// The interval for polling a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The time limit for one call to a node.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout of one call to a node.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The node program: `balsa`, `etcd`, or another one with etcd's flags.
+    /// The server binary: `balsa`, `etcd`, or any other that accepts etcd's flags.
     pub program: PathBuf,
     /// The number of nodes, at least one.
     pub nodes: usize,
@@ -33,10 +33,10 @@ pub struct Options {
     pub env: Vec<(OsString, OsString)>,
 }
 
-/// A cluster of nodes. All of them use one loopback address, which no other cluster has. Node i,
-/// counted from 0, serves clients on port 2379 + 10 i and its peers on the next port.
+/// A cluster whose nodes share a loopback address that no other cluster uses. Node `i`, counted
+/// from 0, serves clients on port `2379 + 10 * i` and peers on the next port.
 ///
-/// Methods panic if a node's number is too large.
+/// Methods panic if a node's number is out of range.
 #[derive(Debug)]
 pub struct Cluster {
     options: Options,
@@ -52,11 +52,11 @@ struct Node {
 }
 
 impl Cluster {
-    /// A cluster whose nodes are not yet started.
+    /// Creates a cluster without starting its nodes.
     ///
     /// # Panics
     ///
-    /// Outside a tokio runtime, which the connections need.
+    /// If called outside a tokio runtime, which the connections need.
     pub fn new(options: &Options) -> Self {
         let ip = loopback();
         let members: Vec<String> = (0..options.nodes)
@@ -68,8 +68,8 @@ impl Cluster {
         Self { options: options.clone(), ip, nodes }
     }
 
-    /// Adds a node that joins a cluster of these members when it is started, and returns its
-    /// number. This is only the process. The member must be added through the API before.
+    /// Adds a node that will join `members` when it is started, and returns its number. This only
+    /// sets up the process; the member must first be added through the API.
     pub fn join(&mut self, members: &[usize]) -> usize {
         let node = self.nodes.len();
         let joined = self.joining_node(node, members);
@@ -77,18 +77,17 @@ impl Cluster {
         node
     }
 
-    /// Changes a stopped node to join a cluster of these members at its next start, with the same
-    /// addresses.
+    /// Reconfigures a stopped node to join `members` at its next start, with the same addresses.
     pub fn rejoin(&mut self, node: usize, members: &[usize]) {
         self.nodes[node] = self.joining_node(node, members);
     }
 
-    /// The URL of a node for its peers.
+    /// A node's peer URL.
     pub fn peer_url(&self, node: usize) -> String {
         peer_url(self.ip, node)
     }
 
-    /// The nodes that were started and not ended since.
+    /// The nodes that were started and are not known to have exited.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_started()).collect()
     }
@@ -100,7 +99,7 @@ impl Cluster {
         Node::new(&self.options, self.ip, node, &all, "existing")
     }
 
-    /// The number of nodes, including those that do not run.
+    /// The number of nodes, running or not.
     pub fn size(&self) -> usize {
         self.nodes.len()
     }
@@ -120,12 +119,12 @@ impl Cluster {
         self.nodes[node].connection.clone()
     }
 
-    /// The ids of the processes that run.
+    /// The ids of the running processes.
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().filter_map(|node| node.process.pid()).collect()
     }
 
-    /// Starts all nodes that do not run.
+    /// Starts all nodes that are not running.
     ///
     /// # Errors
     ///
@@ -134,7 +133,7 @@ impl Cluster {
         self.nodes.iter_mut().try_for_each(|node| node.process.start())
     }
 
-    /// Kills all running nodes, immediately one after the other.
+    /// Kills all running nodes in quick succession.
     ///
     /// # Errors
     ///
@@ -143,15 +142,15 @@ impl Cluster {
         self.nodes.iter_mut().try_for_each(|node| node.process.kill())
     }
 
-    /// Waits until each node that was started serves a linearizable read.
+    /// Waits until every started node serves a linearizable read.
     ///
     /// # Errors
     ///
-    /// [`ProcessError::Ended`] if one ended by itself, [`ProcessError::TooLate`].
-    pub async fn ready(&mut self, limit: Duration) -> Result<(), ProcessError> {
+    /// [`ProcessError::Exited`] if a node exited unexpectedly, or [`ProcessError::TimedOut`].
+    pub async fn ready(&mut self, timeout: Duration) -> Result<(), ProcessError> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].process.is_started() {
-                self.ready_node(node, limit).await?;
+                self.ready_node(node, timeout).await?;
             }
         }
         Ok(())
@@ -162,12 +161,12 @@ impl Cluster {
     /// # Errors
     ///
     /// See [`ready`](Self::ready).
-    pub async fn ready_node(&mut self, node: usize, limit: Duration) -> Result<(), ProcessError> {
+    pub async fn ready_node(&mut self, node: usize, timeout: Duration) -> Result<(), ProcessError> {
         let mut connection = self.connection(node);
         let what = format!("a linearizable read on {}", name(node));
-        self.until(&what, limit, async |_| {
+        self.until(&what, timeout, async |_| {
             let request = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
-            connection.range(request, CALL_LIMIT).await.map(Some)
+            connection.range(request, CALL_TIMEOUT).await.map(Some)
         })
         .await
         .map(drop)
@@ -178,33 +177,33 @@ impl Cluster {
     /// # Errors
     ///
     /// See [`ready`](Self::ready).
-    pub async fn leader(&mut self, limit: Duration) -> Result<usize, ProcessError> {
-        self.until("a leader", limit, async |cluster| Ok(cluster.leader_now().await)).await
+    pub async fn leader(&mut self, timeout: Duration) -> Result<usize, ProcessError> {
+        self.until("a leader", timeout, async |cluster| Ok(cluster.leader_now().await)).await
     }
 
-    /// Calls `check` repeatedly until it returns a value. It is called again after `None` and after
-    /// an error. At the time limit, the last error is reported.
+    /// Polls `check` until it returns a value, retrying after `None` and after errors. On timeout,
+    /// the last error is reported.
     ///
     /// # Errors
     ///
-    /// [`ProcessError::Ended`] if a node ended by itself, [`ProcessError::TooLate`].
+    /// [`ProcessError::Exited`] if a node exited unexpectedly, or [`ProcessError::TimedOut`].
     pub async fn until<T>(
         &mut self,
         what: &str,
-        limit: Duration,
+        timeout: Duration,
         mut check: impl AsyncFnMut(&Self) -> Result<Option<T>, Status>,
     ) -> Result<T, ProcessError> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let last = match check(self).await {
-                Ok(Some(answer)) => return Ok(answer),
-                Ok(None) => "the nodes answer, but the condition does not hold".to_owned(),
+                Ok(Some(value)) => return Ok(value),
+                Ok(None) => "the nodes respond, but the condition does not hold".to_owned(),
                 Err(status) => format!("{}: {}", status.code(), status.message()),
             };
             self.nodes.iter_mut().try_for_each(|node| node.process.check())?;
-            if began.elapsed() >= limit {
+            if started.elapsed() >= timeout {
                 let (what, log) = (what.to_owned(), self.log_ends());
-                return Err(ProcessError::TooLate { what, limit, last, log });
+                return Err(ProcessError::TimedOut { what, timeout, last, log });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -214,9 +213,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// The node's error, or that there was no response within two seconds.
+    /// The node's error, or a timeout after two seconds.
     pub async fn status(&self, node: usize) -> Result<StatusResponse, Status> {
-        self.connection(node).status(CALL_LIMIT).await
+        self.connection(node).status(CALL_TIMEOUT).await
     }
 
     /// The last lines of all nodes' logs.
@@ -228,8 +227,7 @@ impl Cluster {
         self.nodes.iter().map(end).collect()
     }
 
-    /// The node that reports that it is the leader, the one in the highest term if there are
-    /// several.
+    /// The node that claims to be the leader. If several do, the one with the highest term.
     async fn leader_now(&self) -> Option<usize> {
         let mut found: Option<(u64, usize)> = None;
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_started()) {
@@ -289,7 +287,7 @@ fn peer_url(ip: Ipv4Addr, node: usize) -> String {
 mod tests {
     use super::*;
 
-    const LIMIT: Duration = Duration::from_millis(300);
+    const TIMEOUT: Duration = Duration::from_millis(300);
 
     fn options(program: &str, directory: PathBuf) -> Options {
         Options { program: program.into(), nodes: 2, directory, args: vec![], env: vec![] }
@@ -297,7 +295,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_knows_all_members() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut cluster = Cluster::new(&options("/bin/true", directory.path().into()));
         let endpoints = cluster.endpoints();
         assert!(endpoints[0].ends_with(":2379") && endpoints[1].ends_with(":2389"));
@@ -308,20 +306,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_stops_when_a_node_has_ended() {
-        let directory = tempfile::tempdir().expect("a directory");
+    async fn waiting_stops_when_a_node_has_exited() {
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut cluster = Cluster::new(&options("/bin/false", directory.path().into()));
-        cluster.start().expect("starts");
-        let error = cluster.ready(Duration::from_secs(30)).await.expect_err("ended");
-        assert!(matches!(error, ProcessError::Ended { .. }), "{error}");
+        cluster.start().expect("start process");
+        let error =
+            cluster.ready(Duration::from_secs(30)).await.expect_err("the nodes have exited");
+        assert!(matches!(error, ProcessError::Exited { .. }), "{error}");
     }
 
     #[tokio::test]
-    async fn a_time_limit_is_reported() {
-        let directory = tempfile::tempdir().expect("a directory");
+    async fn a_timeout_is_reported() {
+        let directory = tempfile::tempdir().expect("create temp dir");
         let mut cluster = Cluster::new(&options("/bin/false", directory.path().into()));
-        let error = cluster.leader(LIMIT).await.expect_err("no node runs");
+        let error = cluster.leader(TIMEOUT).await.expect_err("no node runs");
         let text = error.to_string();
-        assert!(text.contains("waited 300ms for a leader"), "{text}");
+        assert!(text.contains("after 300ms waiting for a leader"), "{text}");
     }
 }

@@ -1,9 +1,9 @@
-//! Node processes, single or as a cluster.
+//! Runs node processes, individually or as a cluster.
 //!
-//! A [`Process`] can be started, paused, resumed, stopped and killed. Its output goes to a file. It
-//! is killed when its value is dropped. A [`Cluster`] is an etcd cluster of several processes. Any
-//! program with etcd's flags works, so a test of Balsa can also run on etcd. Every wait has a time
-//! limit, and errors contain the end of the process's log.
+//! A [`Process`] can be started, paused, resumed, stopped and killed. Its output goes to a log
+//! file, and it is killed on drop. A [`Cluster`] is an etcd cluster of several processes. Any
+//! binary that accepts etcd's flags works, so a Balsa test can also run against etcd. Every wait
+//! has a timeout, and errors include the tail of the process's log.
 
 mod child;
 mod cluster;
@@ -18,15 +18,15 @@ use thiserror::Error;
 pub use child::{Process, Spec};
 pub use cluster::{Cluster, Options};
 
-/// An error of a process.
+/// An error from controlling a process.
 #[derive(Debug, Error)]
 pub enum ProcessError {
-    /// The program could not be started.
-    #[error("{program} could not be started: {source}; is the path right, and was it built?")]
+    /// The binary could not be started.
+    #[error("{program} could not be started: {source}; check the path, and that it was built")]
     NotStarted {
-        /// The program's path.
+        /// The binary's path.
         program: String,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
     /// A directory or a log file could not be prepared.
@@ -34,49 +34,49 @@ pub enum ProcessError {
     NoDirectory {
         /// The path.
         path: String,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
-    /// The process must run for this, but does not.
-    #[error("{name} does not run: start it first")]
+    /// The operation requires a running process.
+    #[error("{name} is not running; start it first")]
     NotRunning {
         /// The process's name.
         name: String,
     },
-    /// A signal could not be sent, or waiting for the end of the process failed.
+    /// A signal could not be sent, or waiting for the process to exit failed.
     #[error("{name} (process {pid}) could not be signalled: {source}")]
     NoSignal {
         /// The process's name.
         name: String,
         /// Its id.
         pid: u32,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
-    /// The process ended by itself.
-    #[error("{name} ended by itself ({status}); its log ends with:\n{log}")]
-    Ended {
+    /// The process exited unexpectedly.
+    #[error("{name} exited unexpectedly ({status}); its log ends with:\n{log}")]
+    Exited {
         /// The process's name.
         name: String,
-        /// How it ended.
+        /// Its exit status.
         status: String,
-        /// The last lines that it printed.
+        /// The last lines of its log.
         log: String,
     },
-    /// A wait exceeded its time limit.
-    #[error("waited {limit:?} for {what}, but it did not happen: {last}\n{log}")]
-    TooLate {
+    /// A wait timed out.
+    #[error("timed out after {timeout:?} waiting for {what}: {last}\n{log}")]
+    TimedOut {
         /// The condition.
         what: String,
-        /// The time limit.
-        limit: Duration,
+        /// The timeout.
+        timeout: Duration,
         /// The result of the last attempt.
         last: String,
-        /// The last lines that the processes printed.
+        /// The last lines of the processes' logs.
         log: String,
     },
     /// The CPU time could not be read.
-    #[error("the CPU time in {path} could not be read: {reason}; does the process still run?")]
+    #[error("the CPU time in {path} could not be read: {reason}; is the process still running?")]
     NoCpuTime {
         /// The file.
         path: String,
@@ -125,12 +125,12 @@ fn reserve_block() -> (Vec<Ipv4Addr>, Option<UdpSocket>) {
     panic!("all blocks of loopback addresses are reserved");
 }
 
-/// The user and system time of all threads of a process since its start, including ended threads,
-/// in steps of a clock tick (10 ms on Linux).
+/// The total user and system CPU time of a process, including threads that have exited. The
+/// resolution is one clock tick (10 ms on Linux).
 ///
 /// # Errors
 ///
-/// [`ProcessError::NoCpuTime`] if the process has ended or `/proc` has not the format of
+/// [`ProcessError::NoCpuTime`] if the process has exited or `/proc` does not have the format of
 /// `proc_pid_stat(5)`.
 pub fn cpu_time(pid: u32) -> Result<Duration, ProcessError> {
     let path = format!("/proc/{pid}/stat");
@@ -173,9 +173,9 @@ mod tests {
 
     #[test]
     fn this_process_has_used_some_time() {
-        let began = cpu_time(std::process::id()).expect("this process runs");
+        let started = cpu_time(std::process::id()).expect("read own CPU time");
         let mut sum = 0_u64;
-        while cpu_time(std::process::id()).expect("this process runs") <= began {
+        while cpu_time(std::process::id()).expect("read own CPU time") <= started {
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
     }
