@@ -88,10 +88,10 @@ fn check_rejected(
     Err(format!("a read at revision {} was rejected: {error}", range.revision))
 }
 
-// Each key's history is linearizable (Herlihy and Wing, 1990). This is a black-box check: it uses
-// only the values in responses, not the revisions.
-//
-// Time is a logical clock that ticks at every invocation and response.
+/// Each key's history is linearizable (Herlihy and Wing, 1990). This is a black-box check: it uses
+/// only the values in responses, not the revisions.
+///
+/// Time is a logical clock that ticks at every invocation and response.
 #[derive(Debug, Default)]
 pub struct LinearizableKeys {
     time: u64,

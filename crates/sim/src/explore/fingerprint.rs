@@ -160,10 +160,10 @@ impl<V> Table<V> {
     }
 }
 
-// An interner: stores each distinct value once and numbers the values in insertion order.
-//
-// A small cluster has millions of states, but they combine only a few thousand distinct nodes,
-// messages and histories. Interning reduces a state to a few integers.
+/// An interner: stores each distinct value once and numbers the values in insertion order.
+///
+/// A small cluster has millions of states, but they combine only a few thousand distinct nodes,
+/// messages and histories. Interning reduces a state to a few integers.
 #[derive(Debug)]
 pub struct Interned<T> {
     numbers: Table<u32>,

@@ -164,7 +164,7 @@ impl fmt::Display for Fault {
     }
 }
 
-// The node state that a [`TriggeredFault`] waits for.
+/// The node state that a [`TriggeredFault`] waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Trigger {
     /// The node is in joint consensus.

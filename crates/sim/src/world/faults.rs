@@ -301,7 +301,7 @@ impl World {
     }
 }
 
-// The triggered faults that are waiting for their trigger.
+/// The triggered faults that are waiting for their trigger.
 #[derive(Debug, Default)]
 pub(super) struct ArmedFaults {
     /// In the order they were armed, each with its expiry time.

@@ -373,8 +373,8 @@ fn worker_name(worker: Worker) -> &'static str {
     }
 }
 
-// Draws the delays and durations of a node's workers. Every run starts after a small random delay,
-// so that no code can rely on which of two runs comes first.
+/// Draws the delays and durations of a node's workers. Every run starts after a small random delay,
+/// so that no code can rely on which of two runs comes first.
 #[derive(Debug)]
 pub struct WorkerTiming {
     rng: Rng,
