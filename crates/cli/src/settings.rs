@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_expected_has_its_variable() {
+    fn each_etcdctl_flag_has_its_variable() {
         let variables = [
             ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "false"),
             ("ETCDCTL_INSECURE_DISCOVERY", "true"),

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_expected() {
+    fn errors_match_etcdctl() {
         for (line, range, error) in [
             ("watch", &[][..], "bad number of arguments"),
             ("watch --rev 1", &[], "bad number of arguments"),
