@@ -1,12 +1,11 @@
-//! Checks HTTP requests, which any web page can send from the browser of somebody who can reach the
-//! node.
+//! Host and origin checks for HTTP requests. Any web page can send such requests from the browser
+//! of a user who can reach the node.
 //!
-//! - `--host-whitelist`: the host names under which the node may be called. This stops pages that
-//!   let their own name point to the node (DNS rebinding). With TLS the certificate stops them, so
-//!   the list does not apply.
-//! - `--cors`: the origins whose pages may read the answers.
+//! - `--host-whitelist`: the allowed `Host` names. This prevents DNS rebinding, where a page points
+//!   its own name at the node. With TLS the certificate prevents that, so the list does not apply.
+//! - `--cors`: the origins whose pages may read responses.
 //!
-//! gRPC calls are not checked. No web page can send them over HTTP/2, and those that pages send
+//! gRPC calls are not checked: a web page cannot send them over HTTP/2, and those that it sends
 //! over HTTP/1 are rejected ([`go_grpc::check_head`]).
 
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 
 use crate::{go_grpc, pages};
 
-/// In a header of the answer: all origins are allowed.
+/// The `Access-Control-Allow-Origin` value that allows every origin.
 const ALL: HeaderValue = HeaderValue::from_static("*");
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
@@ -30,13 +29,13 @@ pub struct OverTls;
 /// The allowed hosts and origins.
 #[derive(Debug)]
 pub struct Access {
-    /// Host names without ports. Empty: all.
+    /// Host names without ports. Empty allows all.
     pub hosts: Vec<String>,
-    /// Origins such as `http://example.com:8080`. Empty: all.
+    /// Origins such as `http://example.com:8080`. Empty allows all.
     pub origins: Vec<String>,
 }
 
-/// Rejects a request to a wrong host. Tells browsers which pages may read the answer.
+/// Rejects requests for hosts that are not allowed, and adds CORS headers to the response.
 pub async fn check(
     State(access): State<Arc<Access>>,
     request: Request<Body>,
@@ -59,7 +58,7 @@ pub async fn check(
         return pages::failure(StatusCode::FORBIDDEN, "the origin is not allowed; see --cors");
     }
     let mut response = match *request.method() {
-        // With this method, a browser asks whether it may send another request.
+        // A CORS preflight request.
         Method::OPTIONS => Response::new(Body::empty()),
         _ => next.run(request).await,
     };
@@ -73,7 +72,7 @@ pub async fn check(
 }
 
 impl Access {
-    /// The allowed origin for the answer, if the request has one.
+    /// The `Access-Control-Allow-Origin` value, if the request's origin is allowed.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.is_empty() {
             return Some(ALL);
@@ -83,8 +82,8 @@ impl Access {
     }
 }
 
-/// Whether a page of another host opens a WebSocket. Browsers leave this check to the server.
-/// (etcd does not have it.)
+/// Whether this is a cross-origin WebSocket handshake. Browsers leave this check to the server.
+/// (etcd does not perform it.)
 fn is_foreign_websocket(request: &Request<Body>) -> bool {
     let Some(origin) = request.headers().get(header::ORIGIN) else { return false };
     let of_page = origin.to_str().ok().and_then(|origin| origin.split_once("://"));

@@ -1,4 +1,4 @@
-//! Checks each gRPC call before its message is read, and limits how many are open.
+//! Admission control: checks each gRPC call before its body is read, and limits open requests.
 //!
 //! ```text
 //!   head ─▶ is it valid gRPC? ─▶ below the limits? ─▶ may the caller? ─▶ body, counted ─▶ service
@@ -7,9 +7,9 @@
 //!        rejected as in Go       too many requests       see `auth`     too many, too slow
 //! ```
 //!
-//! A call above the limits is rejected as soon as its head has arrived. Its message is not read,
-//! so a rejection is fast and costs the node little. An admitted call has a [`RequestPermit`] for
-//! all its bytes until the answer is sent, the client is gone, or the call has timed out.
+//! A call over the limits is rejected as soon as its headers arrive. The body is not read, so a
+//! rejection is fast and cheap. An admitted call holds a [`RequestPermit`] for all its bytes until
+//! the response is sent, the client disconnects, or the call times out.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,26 +35,26 @@ use crate::auth::{AnonymousCall, Authenticator, MAX_ANONYMOUS_BYTES};
 use crate::metrics::ClientBytes;
 use crate::{go_grpc, status};
 
-/// The future of a response.
+/// A boxed response future.
 type Responding = Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, Infallible>> + Send>>;
 
-/// The stream on which a client renews its leases.
+/// The path of the lease keep-alive stream.
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// A gRPC service with checks before each call.
+/// Wraps a gRPC service with admission checks.
 #[derive(Clone)]
 pub struct Admission<S> {
     inner: S,
     authenticator: Arc<Authenticator>,
     message_bytes: usize,
-    /// Counts the traffic, for the metrics.
+    /// Traffic counters for the metrics.
     bytes: Arc<ClientBytes>,
     limits: Option<(Arc<OpenRequests>, RequestLimits)>,
 }
 
 impl<S> Admission<S> {
-    /// Checks only the heads of calls. `message_bytes` is the size limit of the service for
-    /// messages; it is named in errors.
+    /// Checks only the request headers. `message_bytes` is the service's message size limit, which
+    /// appears in errors.
     pub fn new(
         inner: S,
         authenticator: Arc<Authenticator>,
@@ -64,12 +64,12 @@ impl<S> Admission<S> {
         Admission { inner, authenticator, message_bytes, bytes, limits: None }
     }
 
-    /// Also rejects calls above the limits.
+    /// Also rejects calls over the limits.
     pub fn with_limits(self, open: Arc<OpenRequests>, limits: RequestLimits) -> Admission<S> {
         Admission { limits: Some((open, limits)), ..self }
     }
 
-    /// Admits a call. Without limits it gets no permit. Nor does a stream that stays open: permits
+    /// Admits a call. Returns no permit if there are no limits, or for a keep-alive stream: permits
     /// are for short requests.
     fn admit(&self, request: &Request<HttpBody>) -> Result<Option<Arc<RequestPermit>>, Overloaded> {
         let limits = self.limits.as_ref().filter(|_| request.uri().path() != KEEP_ALIVE);
@@ -160,7 +160,7 @@ where
     }
 }
 
-/// Waits until the deadline has passed; forever if there is none.
+/// Waits for the deadline, or forever if there is none.
 async fn passed(deadline: &mut Option<Pin<Box<Sleep>>>) {
     match deadline {
         Some(deadline) => deadline.await,
@@ -174,16 +174,15 @@ fn reject(rejection: Status, http: StatusCode) -> Responding {
     Box::pin(std::future::ready(Ok(response)))
 }
 
-/// The body of a request. Reading it fails if the request exceeds the limits or takes too long
-/// to arrive.
+/// A request body that fails when it exceeds the limits or arrives too slowly.
 pub struct RequestBody {
     inner: HttpBody,
-    /// Counts the traffic, for the metrics.
+    /// Traffic counters for the metrics.
     bytes: Arc<ClientBytes>,
     permit: Option<Arc<RequestPermit>>,
-    /// How many more bytes it may have.
+    /// How many more bytes the body may contain.
     bytes_left: u64,
-    /// The time limit. It starts when the service first waits for data.
+    /// Starts when the service first waits for data.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -197,8 +196,8 @@ impl RequestBody {
         RequestBody { inner, bytes, permit, bytes_left: u64::MAX, deadline: None }
     }
 
-    /// Makes reading fail after this many bytes. A task reads them as they arrive, and drops the
-    /// rest. Otherwise HTTP/2 would buffer a megabyte while the service does not read.
+    /// Makes reading fail after `max_bytes`. A task reads the body eagerly and drops the excess.
+    /// Otherwise HTTP/2 would buffer a megabyte while the service is not reading.
     fn limit(&mut self, max_bytes: usize) {
         let mut chunks = std::mem::take(&mut self.inner).into_data_stream();
         let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -211,7 +210,7 @@ impl RequestBody {
                 };
                 let Some(chunk) = chunk else { return };
                 bytes += chunk.as_ref().map_or(max_bytes + 1, |chunk| chunk.len().max(1));
-                // A slice would keep the whole buffer of the connection in memory.
+                // Copy, because a slice would keep the connection's whole buffer alive.
                 let _ = sender.send(chunk.map(|chunk| Bytes::copy_from_slice(&chunk)));
             }
         });
@@ -267,11 +266,11 @@ impl Body for RequestBody {
     }
 }
 
-/// The body of a response. It holds the permit of its call, and counts as unread, until it is
-/// dropped. It ends with an error when the timeout of the client has passed.
+/// A response body. Until dropped, it holds the call's permit and counts as unread. It ends with an
+/// error when the client's deadline passes.
 pub struct ResponseBody {
     inner: tonic::body::Body,
-    /// Counts the bytes that are sent; `None` for an empty body.
+    /// Counts the bytes sent; `None` for an empty body.
     bytes: Option<Arc<ClientBytes>>,
     deadline: Option<Pin<Box<Sleep>>>,
     _permit: Option<Arc<RequestPermit>>,
@@ -322,17 +321,17 @@ impl Body for ResponseBody {
     }
 }
 
-/// The limits of open requests.
+/// Limits on open requests and unread responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// The number of open requests.
+    /// The maximum number of open requests.
     pub requests: u64,
-    /// The size of all open requests, in bytes. A single request may exceed it if no other one
-    /// is open.
+    /// The maximum total size of open requests, in bytes. A request may exceed it if it is the only
+    /// one.
     pub bytes: u64,
-    /// Requests up to this size, in bytes, are limited only in their number.
+    /// Requests up to this size, in bytes, are exempt from `bytes`.
     pub small_bytes: u64,
-    /// How long a request may take to arrive completely.
+    /// How long a client may take to send a whole request.
     pub send_timeout: Duration,
     /// If a connection has this many bytes of unread answers, its requests are rejected.
     pub unread_bytes: u64,
@@ -350,7 +349,7 @@ pub struct OpenRequests {
     rejected: AtomicU64,
 }
 
-/// The node is at its limits; the client may retry later.
+/// The node is at its limits. The client may retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overloaded;
 
@@ -360,37 +359,36 @@ impl OpenRequests {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// How many bytes of the open requests have arrived.
+    /// The bytes received so far for all open requests.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The size of all answers that are not read yet, in bytes.
+    /// The total size of unread responses, in bytes.
     pub fn unread_bytes(&self) -> u64 {
         self.unread.load(Ordering::Relaxed)
     }
 
-    /// The number of requests that were rejected.
+    /// The number of rejected requests.
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    /// Checks whether a connection with this many unread bytes may get another answer.
+    /// Checks whether a connection with `unread` bytes outstanding may get another response.
     ///
     /// # Errors
     ///
-    /// If it must not get one.
+    /// If the connection is at its limit, or has unread responses while the node is at its limit.
     pub fn admit_answer(&self, unread: u64, limits: &RequestLimits) -> Result<(), Overloaded> {
         let is_total_reached = unread > 0 && self.unread_bytes() >= limits.all_unread_bytes;
         self.reject_if(unread >= limits.unread_bytes || is_total_reached)
     }
 
-    /// As [`OpenRequests::admit_answer`], for an answer that may be large. At the total limit it is
-    /// rejected even if the connection itself has no unread answer.
+    /// Like [`OpenRequests::admit_response`], for a response that may be large.
     ///
     /// # Errors
     ///
-    /// If it must not get one.
+    /// If the connection or the node is at its limit, even if this connection has nothing unread.
     pub fn admit_large_answer(
         &self,
         unread: u64,
@@ -411,7 +409,7 @@ impl OpenRequests {
     }
 }
 
-/// Counts one open request with its bytes, until it is dropped.
+/// Counts one open request and its bytes until dropped.
 #[derive(Debug)]
 pub struct RequestPermit {
     open: Arc<OpenRequests>,
@@ -420,7 +418,7 @@ pub struct RequestPermit {
 }
 
 impl RequestPermit {
-    /// Admits a request of which only the head has arrived.
+    /// Admits a request whose headers have arrived.
     ///
     /// # Errors
     ///
@@ -430,7 +428,7 @@ impl RequestPermit {
         limits: RequestLimits,
     ) -> Result<Arc<RequestPermit>, Overloaded> {
         let before = open.requests.fetch_add(1, Ordering::Relaxed);
-        // If the request is rejected, the drop of the permit reduces the count again.
+        // On rejection, dropping the permit undoes the increment.
         let permit = RequestPermit { open: Arc::clone(open), limits, bytes: AtomicU64::new(0) };
         if before >= limits.requests {
             return Err(open.reject());
@@ -438,11 +436,11 @@ impl RequestPermit {
         Ok(Arc::new(permit))
     }
 
-    /// Counts more bytes of the request.
+    /// Adds newly received bytes to the request.
     ///
     /// # Errors
     ///
-    /// If all requests together are too large, unless this one is small or the only one.
+    /// If the open requests exceed the byte limit, unless this one is small or the only one.
     pub fn add_bytes(&self, bytes: u64) -> Result<(), Overloaded> {
         let before = self.open.bytes.fetch_add(bytes, Ordering::Relaxed);
         let own = self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -462,13 +460,13 @@ impl Drop for RequestPermit {
     }
 }
 
-/// Counts the bytes of the answers that the client of one connection has not read yet. Each
-/// request has the counter of its connection in its extensions.
+/// The response bytes that one connection's client has not read yet. Every request carries its
+/// connection's counter in its extensions.
 #[derive(Debug, Default)]
 pub struct UnreadBytes(AtomicU64);
 
 impl UnreadBytes {
-    /// The counter of the connection that a request came on; a new one if there is none.
+    /// The counter of the request's connection, or a new one if there is none.
     pub fn of(extensions: &Extensions) -> Arc<UnreadBytes> {
         extensions.get::<Arc<UnreadBytes>>().cloned().unwrap_or_default()
     }
@@ -479,16 +477,16 @@ impl UnreadBytes {
     }
 }
 
-/// How many streams of renewals one connection may have. Some clients open one for each lease,
-/// others a single one. An idle stream takes 20 kB.
+/// The maximum number of keep-alive streams per connection. Some clients open one per lease, others
+/// share a single one. An idle stream takes 20 kB.
 const MAX_RENEWAL_STREAMS: usize = 5000;
 
-/// Limits the streams of renewals of one connection. Each request has this in its extensions.
+/// Limits a connection's keep-alive streams. Every request carries this in its extensions.
 #[derive(Clone, Debug)]
 pub struct RenewalStreams(Arc<Semaphore>);
 
 impl RenewalStreams {
-    /// The streams of the connection that a request came on; of a new one if there is none.
+    /// The limiter of the request's connection, or a new one if there is none.
     pub fn of(extensions: &Extensions) -> RenewalStreams {
         extensions.get::<RenewalStreams>().cloned().unwrap_or_default()
     }
@@ -509,7 +507,7 @@ impl Default for RenewalStreams {
     }
 }
 
-/// Counts an answer as unread until it is dropped: when the client has read it, or is gone.
+/// Counts a response as unread until dropped, when the client has read it or disconnected.
 #[derive(Debug)]
 pub struct UnreadResponse {
     open: Arc<OpenRequests>,

@@ -1,6 +1,6 @@
-//! Connections of clients, over HTTP/1 or HTTP/2.
+//! Client connections, over HTTP/1 or HTTP/2.
 //!
-//! Time limits ensure that a slow, silent or disconnected client does not hold resources forever.
+//! Timeouts keep a slow, silent or disconnected client from holding resources forever.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -29,14 +29,14 @@ use crate::auth::Remote;
 use crate::metrics::Metrics;
 use crate::options::Options;
 
-/// The operating system probes a silent connection after this time, and again at this interval.
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// How many bytes a client may send on one HTTP/2 connection before the services have read them.
+/// The HTTP/2 connection window: how many bytes a client may send ahead of the services.
 ///
-/// This also limits the number of small messages: `h2` closes a connection with more than one unread
-/// message for each 512 bytes. By default these are 2,000. So a client that opens more watches at
-/// the same time, perhaps after it has lost its connection, would lose it again and again.
+/// This also limits the number of small messages: `h2` closes a connection that has more than one
+/// unread message per 512 bytes of window, 2,000 by default. A client that opens more watches at
+/// once, for example after reconnecting, would be disconnected again and again.
 const UNREAD_REQUEST_BYTES: u32 = 16 << 20;
 
 /// Handles the connections of one socket.
@@ -85,7 +85,7 @@ impl ConnectionHandler {
         }
     }
 
-    /// Serves a connection until it ends. After the stop, only open requests are answered.
+    /// Serves a connection until it ends. After `stop`, only open requests are completed.
     pub async fn serve(self, mut stream: Connection) {
         let started = tokio::select! {
             started = timeout(self.head_timeout, has_data(&mut stream)) => started,
@@ -130,7 +130,7 @@ impl ConnectionHandler {
             self.metrics.count_broken_connection();
             tracing::debug!(error, "connection broken");
         }
-        // A WebSocket continues after its HTTP request, and counts as a connection until it ends.
+        // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
         let _ = closed.await;
     }
 }
@@ -150,27 +150,25 @@ const BUFFER_BYTES: usize = 16 * 1024;
 /// Larger writes are not buffered, since copying them costs more than it saves.
 const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
 
-/// A stream that buffers small writes, and writes them together after all tasks that are ready have
-/// run.
+/// A stream that coalesces small writes, and sends them once all ready tasks have run.
 ///
-/// When a batch of commands is applied, many requests are answered at the same time. Each of them
-/// is a task that passes its answer to the connection. Without the buffer, the connection would run
-/// after each of them and write the answers one by one. That would cost more CPU time than the rest
-/// of the requests.
+/// Applying a batch of commands completes many requests at once. Each is a task that passes its
+/// response to the connection. Without the buffer, the connection would run after each task and
+/// write the responses one by one, which would cost more CPU than the rest of the request.
 ///
 /// So a flush returns success before the bytes are written. It wakes the task, and the next poll
-/// writes them. This works only for the task of a connection, which reads or flushes at every poll,
-/// and shuts the stream down at its end.
+/// writes them. This only works for a connection task, which reads or flushes on every poll and
+/// shuts the stream down when it ends.
 ///
-/// It also closes the connection of a client that exceeds its [`PingLimit`].
+/// The stream also disconnects a client that exceeds its [`PingLimit`].
 #[derive(Debug)]
 pub struct ClientStream<S> {
     inner: S,
     buffer: BytesMut,
-    /// Whether there was a flush since the last write of the buffer.
+    /// Whether a flush was requested since the buffer was last written.
     is_due: bool,
-    /// Whether the connection uses HTTP/1. It has one answer at a time, so a flush writes it at
-    /// once.
+    /// Whether the connection uses HTTP/1, which has one response at a time and flushes
+    /// immediately.
     is_http1: bool,
     pings: PingLimit,
     /// Dropped with the stream.
@@ -178,7 +176,7 @@ pub struct ClientStream<S> {
 }
 
 impl<S> ClientStream<S> {
-    /// `min_ping_interval` is the minimum interval between pings of the client.
+    /// `min_ping_interval` is the minimum interval between the client's pings.
     pub fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
         let pings = PingLimit::new(min_ping_interval);
         let (buffer, is_due, is_http1) = Default::default();
@@ -192,8 +190,8 @@ impl<S> ClientStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> ClientStream<S> {
-    /// Returns the buffer if a write of this length goes there; `None` if it is too large. Before
-    /// that, a buffer without enough space is written.
+    /// Returns the buffer for a write of `length` bytes, or `None` if the write is too large to
+    /// buffer. First drains the buffer if it lacks room.
     fn poll_reserve(
         &mut self,
         context: &mut Context<'_>,
@@ -214,14 +212,14 @@ impl<S: AsyncWrite + Unpin> ClientStream<S> {
                 written => self.buffer.advance(written),
             }
         }
-        // This frees the memory, so that idle connections need none.
+        // Free the memory, so that idle connections hold none.
         self.buffer = BytesMut::new();
-        // TLS keeps what the socket did not take, until a flush.
+        // TLS buffers whatever the socket did not accept until it is flushed.
         ready!(Pin::new(&mut self.inner).poll_flush(context))?;
         self.is_due = false;
         if self.pings.is_exceeded() {
-            // Only complete frames were written so far. If this one cannot be written immediately,
-            // the client does not get the reason.
+            // Only complete frames have been written so far. If the GOAWAY cannot be written
+            // immediately, the client does not learn the reason.
             let _ = Pin::new(&mut self.inner).poll_write(context, TOO_MANY_PINGS);
             return Poll::Ready(Err(io::Error::other("the client pings too often")));
         }
@@ -270,7 +268,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         if let [bytes] = slices {
             return self.poll_write(context, bytes);
         }
-        // Answers to pings are always written as one slice.
+        // Ping acks are always written as one slice.
         self.pings.reset();
         self.is_http1 |= slices.first().is_some_and(|slice| slice.starts_with(b"HTTP/1."));
         let length = slices.iter().map(|slice| slice.len()).sum();
@@ -300,11 +298,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     }
 }
 
-/// The head of an answer to a ping: length, type and flag (RFC 9113, 6.7).
+/// The start of a PING ack frame: length, type and flag (RFC 9113, 6.7).
 const PONG_HEAD: &[u8] = &[0, 0, 8, 6, 1];
-/// The length of the whole answer, in bytes.
+/// The length of the whole ack.
 const PONG_BYTES: usize = 17;
-/// How many pings may come too early while nothing else is sent.
+/// How many early pings are tolerated while nothing else is sent.
 const EARLY_PINGS: u32 = 2;
 
 /// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
@@ -314,8 +312,8 @@ pub const TOO_MANY_PINGS: &[u8] =
 
 /// Limits how often a client may send HTTP/2 PING frames while the server sends it nothing else
 /// (`--grpc-keepalive-min-time`). As in etcd, a client that pings more often gets an error and is
-/// disconnected; then it halves its rate. hyper answers pings itself and has no such setting, so
-/// this counts the answers in the data that it writes.
+/// disconnected, and then halves its rate. hyper acks pings itself and has no such setting, so this
+/// counts the acks in hyper's output.
 #[derive(Debug)]
 pub struct PingLimit {
     min_interval: Duration,
@@ -329,13 +327,13 @@ impl PingLimit {
         PingLimit { min_interval, last: None, early: 0 }
     }
 
-    /// To be called when other data is written to the client. Clients may ping while they receive
+    /// Call this when other data is written to the client. Clients may ping while they receive
     /// data, to measure the connection.
     pub fn reset(&mut self) {
         (self.last, self.early) = (None, 0);
     }
 
-    /// To be called for all bytes that are written to the client.
+    /// Call this for all bytes written to the client.
     pub fn on_write(&mut self, bytes: &[u8]) {
         let is_answer = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
         if !bytes.chunks(PONG_BYTES).all(is_answer) {
@@ -501,7 +499,7 @@ mod tests {
     async fn a_read_writes_the_buffer_first() {
         let (mut client, server) = duplex(64);
         let serving = tokio::spawn(async move {
-            // Like TLS, this stream has a buffer of its own.
+            // Like TLS, this stream has its own buffer.
             let mut server = ClientStream::new(tokio::io::BufWriter::new(server), Duration::ZERO);
             server.write_all(b"welcome").await.expect("the client is there");
             server.flush().await.expect("the client is there");

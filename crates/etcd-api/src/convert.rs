@@ -1,4 +1,4 @@
-//! Converts answers of the store to etcd's messages. [`kv_statemachine::codec::requests`] converts
+//! Converts the store's responses to etcd's messages. [`kv_statemachine::codec::requests`] converts
 //! the requests.
 
 use kv_statemachine::watch::{Event, EventKind};
@@ -22,7 +22,7 @@ pub fn header(header: Header, revision: i64) -> wire::ResponseHeader {
 }
 
 pub fn alarm(alarm: Alarm) -> wire::AlarmMember {
-    // Kinds that etcd does not know are kept.
+    // Kinds unknown to etcd are passed through.
     wire::AlarmMember { member_id: alarm.member.0, alarm: alarm.kind.0.cast_signed() }
 }
 
@@ -76,7 +76,7 @@ pub fn member(member: MemberStatus) -> wire::Member {
     }
 }
 
-/// The answer to one operation of a transaction. Its header has only a revision.
+/// The response to one operation of a transaction. Its header has only a revision.
 fn response_op(response: ResponseOp) -> wire::ResponseOp {
     let at = |revision| wire::ResponseHeader { revision, ..Default::default() };
     let response = match response {

@@ -1,13 +1,13 @@
-//! The client of etcd's v3 discovery. The initial members of a cluster find each other through another
-//! cluster of etcd or Balsa, the discovery service.
+//! A client for etcd's v3 discovery protocol. The initial members of a cluster find each other
+//! through another etcd or Balsa cluster, the discovery service.
 //!
 //! ```text
 //!   /_etcd/registry/TOKEN/_config/size   3             put by the operator
 //!   /_etcd/registry/TOKEN/members/ID     NAME=URL,…    put by each initial member
 //! ```
 //!
-//! The initial members are the first members by the revision that created their keys. So all of them get
-//! the same list, also if too many register at the same time.
+//! The initial members are the first to register, ordered by the create revision of their keys. So
+//! all get the same list, even if too many register concurrently.
 
 use std::time::Duration;
 
@@ -25,51 +25,51 @@ use tonic::{Code, Request, Response, Status};
 
 use raft_replica::membership::member_id;
 
-/// The pause between two readings of the members, while some are missing.
+/// How often to poll while members are missing.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The first and the longest pause after all endpoints have failed.
+/// The initial and maximum backoff after all endpoints have failed.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LONGEST_RETRY: Duration = Duration::from_secs(16);
 
-/// A discovery service, and the cluster that is founded through it.
+/// A discovery service, and the cluster to bootstrap through it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiscoveryService {
-    /// The client ports of the service. There must be one at least.
+    /// The client endpoints of the service. Must not be empty.
     pub endpoints: Vec<PeerAddress>,
-    /// Names the new cluster in the service, and is its cluster token.
+    /// Identifies the new cluster in the service, and becomes its cluster token.
     pub token: String,
-    /// The name and the password of a user of the service.
+    /// The user name and password for the service.
     pub user: Option<(String, String)>,
-    /// The time limit for a connection.
+    /// The timeout for connecting.
     pub dial_timeout: Duration,
-    /// The time limit for a request.
+    /// The timeout for a request.
     pub request_timeout: Duration,
 }
 
-/// Why a node cannot found a cluster through a discovery service. The texts begin as in etcd.
+/// Why bootstrapping through a discovery service failed. The messages start like etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The key with this name is missing.
+    /// The size key is missing.
     #[error("discovery: size key not found: put the number of initial members at {0}")]
     SizeNotFound(String),
-    /// The key with this name has no positive number.
+    /// The size key does not hold a positive number.
     #[error("discovery: size key is bad: put the number of initial members at {0}")]
     BadSize(String),
-    /// This number of other members has registered before.
+    /// This many other members registered first.
     #[error(
         "discovery: cluster is full: {0} other members have registered with this token. For a new \
          cluster, use a new token. To join theirs, add this member to it (kvctl member add), and \
          start it without the flags for discovery"
     )]
     Full(usize),
-    /// The only initial member was registered before this start.
+    /// The only initial member had already registered before this start.
     #[error(
         "discovery: this member has founded a cluster with this token before, but its data directory \
          is empty. It would found a second one with the same id. To join the first, add the member \
          again (kvctl member add). For a new cluster, use a new token"
     )]
     BootstrappedBefore,
-    /// Two registrations have the name of one member.
+    /// Two registrations use the same member name.
     #[error(
         "discovery: the member {name} is registered with other peer URLs, at {key}. Give each \
          member its own name. If those URLs are wrong and no cluster was founded, delete that key. \
@@ -81,15 +81,15 @@ pub enum DiscoveryError {
         /// The key of the other registration.
         key: String,
     },
-    /// The service does not accept the user.
+    /// The service rejected the credentials.
     #[error("discovery: the login is rejected: {0}")]
     Login(String),
 }
 
 impl DiscoveryService {
-    /// Registers a member, and waits for all initial members. Returns the peer URLs of each of the others,
-    /// as they registered them. While the service cannot be used, this is logged and tried again,
-    /// without a limit. A member that has other initial members may register again, as after a restart.
+    /// Registers a member and waits for all initial members. Returns the peer URLs that each of the
+    /// others registered. While the service is unavailable, this logs and retries indefinitely. A
+    /// member may register again, as after a restart, unless it is the only initial member.
     ///
     /// # Errors
     ///
@@ -144,7 +144,7 @@ impl DiscoveryService {
             let registered = session.range(&members, &members_end).await?;
             check_name(&registered, name, &own_key)?;
             let (has_own, others) = initial_members(registered, size, &own_key)?;
-            // With more initial members, the others reject a member that has lost its data directory.
+            // In a larger cluster, the other members reject one that has lost its data directory.
             if has_own && size == 1 && !*has_sent_own {
                 return Err(DiscoveryError::BootstrappedBefore.into());
             }
@@ -165,11 +165,11 @@ impl DiscoveryService {
     }
 }
 
-/// Why an attempt has failed.
+/// Why an attempt failed.
 enum Failure {
-    /// Another attempt would have the same result.
+    /// A retry would have the same result.
     Final(DiscoveryError),
-    /// Another attempt may succeed.
+    /// A retry may succeed.
     Passing(String),
 }
 
@@ -192,9 +192,9 @@ fn passing(error: impl ToString) -> Failure {
 /// A connection to the service.
 struct Session {
     channel: Channel,
-    /// The token of the login.
+    /// The auth token.
     token: Option<AsciiMetadataValue>,
-    /// The time limit for a request.
+    /// The timeout for a request.
     limit: Duration,
 }
 
@@ -242,15 +242,15 @@ impl Session {
     }
 }
 
-/// The number of initial members, from what was found at `key`.
+/// Parses the number of initial members from the value at `key`.
 fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> {
     let Some(found) = found.first() else { return Err(DiscoveryError::SizeNotFound(key)) };
     let size = String::from_utf8_lossy(&found.value).parse().ok();
     size.filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(key))
 }
 
-/// Rejects a name that was registered earlier with other URLs. A member whose URL was corrected
-/// would otherwise be two initial members, of which one never runs.
+/// Rejects a name that was registered earlier with other URLs. Otherwise a member whose URL was
+/// corrected would count as two initial members, one of which never runs.
 fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
     let prefix = format!("{name}=");
     let namesakes = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
@@ -263,8 +263,8 @@ fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), 
     }
 }
 
-/// Whether this member is among the first `size` that have registered, and the URLs of the others
-/// among them. As in etcd, a value that is not of the form `name=url` does not count.
+/// Returns whether this member is among the first `size` to register, and the URLs of the others
+/// among them. As in etcd, values not of the form `name=url` are ignored.
 fn initial_members(
     mut registered: Vec<KeyValue>,
     size: usize,

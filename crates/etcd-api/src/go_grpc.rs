@@ -1,5 +1,5 @@
-//! Behaves as the gRPC server of Go, because some clients depend on it: checks the heads of
-//! calls in the same order, and uses the same codes and texts for errors.
+//! Mimics grpc-go's server, because some clients depend on it: checks request headers in the same
+//! order, and uses the same error codes and messages.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 const GRPC: &str = "application/grpc";
 
-/// Why a head is rejected.
+/// Why a request's headers were rejected.
 #[derive(Debug)]
 pub struct HeadRejection {
     /// The gRPC status.
@@ -24,11 +24,11 @@ pub fn is_call<B>(request: &Request<B>) -> bool {
         && kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
-/// Checks the head of a call. Returns the client's timeout, if it has one.
+/// Checks the headers of a call. Returns the client's timeout, if any.
 ///
 /// # Errors
 ///
-/// The first fault.
+/// The first violation.
 pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejection> {
     let headers = request.headers();
     let reject =
@@ -39,9 +39,8 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
     if request.version() != Version::HTTP_2 && headers.contains_key(header::ORIGIN) {
-        // Only a browser sends an origin, for a web page. Any page could call the services in this
-        // way, because hosts and origins are not checked at the paths of gRPC services; see
-        // `access`.
+        // Only browsers send `Origin`. Any web page could call the services this way, because
+        // `access` does not check hosts and origins on gRPC paths.
         let text = "gRPC requires HTTP/2".to_owned();
         return reject(StatusCode::HTTP_VERSION_NOT_SUPPORTED, Code::Internal, text);
     }
@@ -113,7 +112,7 @@ const MAX_TIMEOUT_LENGTH: usize = 9;
 ///
 /// # Errors
 ///
-/// The error text of Go's gRPC.
+/// grpc-go's error message.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() < 2 {
         return Err(format!("transport: timeout string is too short: {text:?}"));
@@ -142,8 +141,8 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Changes the status in the head of a response to the code and text of Go's gRPC. `path` is that
-/// of the request. `message_bytes` is the limit for messages.
+/// Rewrites the status in a response's headers to grpc-go's code and message. `path` is the
+/// request's path, and `message_bytes` the message size limit.
 pub fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) {
     // Successful calls have their status in the trailers, not here.
     if !headers.contains_key(&GRPC_STATUS) {
@@ -168,7 +167,7 @@ pub fn unknown_method(path: &str) -> Status {
     Status::unimplemented(text)
 }
 
-/// The status as in Go's gRPC; `None` if it needs no change.
+/// grpc-go's version of the status, or `None` if it is the same.
 fn reworded(status: &Status, path: &str, message_bytes: usize) -> Option<Status> {
     let message = status.message();
     match status.code() {

@@ -73,23 +73,23 @@ use auth::Authenticator;
 use connection::ConnectionHandler;
 use router::Routers;
 
-/// The version of etcd's API that is served. Clients use it to decide which requests they may
-/// send, so it stays at 3.6 until everything that 3.7 added is implemented.
+/// The version of etcd's API that is served. Clients use it to decide which requests they may send,
+/// so it stays at 3.6 until everything that 3.7 added is implemented.
 pub const API_VERSION: &str = "3.6.0";
-/// The same without the patch version, for metrics.
+/// [`API_VERSION`] without the patch version, for metrics.
 const CLUSTER_VERSION: &str = "3.6";
 /// The version of Balsa.
 pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The pause between two calls of [`Metrics::upkeep`].
+/// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of connections on the sockets for metrics.
+/// The maximum number of connections to the metrics listeners.
 const METRICS_CONNECTIONS: usize = 64;
 
-/// etcd's API, served for one node on its own threads.
+/// Serves etcd's API for one node, on its own threads.
 ///
-/// If it is dropped, it ends immediately. [`Server::shutdown`] first waits for open requests. The
-/// node continues in both cases.
+/// Dropping the server stops it immediately, while [`Server::shutdown`] first waits for open
+/// requests. The node keeps running in both cases.
 pub struct Server {
     runtime: OwnedRuntime,
     tasks: TaskTracker,
@@ -99,10 +99,10 @@ pub struct Server {
     drain_timeout: Duration,
 }
 
-/// Why a server does not start.
+/// Why a server failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The operating system rejected threads.
+    /// The runtime's threads could not be spawned.
     #[error("threads for clients cannot be started: {0}; raise the limit of threads")]
     Threads(io::Error),
     /// A socket cannot be used.
@@ -114,8 +114,8 @@ pub enum ServeError {
 }
 
 impl Server {
-    /// Serves a node on listening sockets. Pass the same `metrics` to `observer` of the node's
-    /// builder, so that they also record the node's events.
+    /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
+    /// so that they also record the node's events.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl Server {
             drain_timeout: options.drain_timeout,
         };
         let for_clients = Arc::new(ConnectionLimit::new("client", options.max_connections()));
-        // A separate limit, so that metrics can be read however many clients are connected.
+        // A separate limit, so that metrics can be scraped however many clients are connected.
         let for_metrics = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
         let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
         for (listeners, router, limit) in [
@@ -166,13 +166,13 @@ impl Server {
         Ok(server)
     }
 
-    /// The addresses of the sockets: for clients, for HTTP, for metrics, each in the given order.
+    /// The listen addresses: client, then HTTP, then metrics, each in the given order.
     pub fn addresses(&self) -> &[ListenAddress] {
         &self.addresses
     }
 
-    /// Ends all watches, accepts no more connections and waits for open requests, for
-    /// [`Options::drain_timeout`] at most. Then closes the remaining connections.
+    /// Ends all watches, stops accepting connections, and waits up to [`Options::drain_timeout`]
+    /// for open requests. Then closes the remaining connections.
     pub async fn shutdown(self) {
         self.health.set_service_status("", ServingStatus::NotServing).await;
         self.stop.cancel();

@@ -1,4 +1,4 @@
-//! The sockets and limits of a server.
+//! A server's listeners and settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,91 +9,90 @@ use crate::admission::RequestLimits;
 use crate::auth::Jwt;
 use crate::otlp::Collector;
 
-/// How many files a node opens without clients, whatever the size of its state: 512 for the state,
-/// as many for one that replaces it, and the rest for the log, snapshots and peers. If a process
-/// may open less than twice this number, half of its files are for the node.
+/// The file descriptors reserved for the node, whatever the size of its state: 512 for the state,
+/// 512 for a state that replaces it, and the rest for the log, snapshots and peers. If the
+/// process's limit is less than twice this number, half of the limit is reserved.
 const FILES_OF_NODE: usize = 1536;
 
-/// Sockets that are listening.
+/// Listening sockets.
 #[derive(Debug, Default)]
 pub struct Listeners {
-    /// For clients: gRPC, and HTTP unless `http` has sockets.
+    /// For clients: gRPC, and also HTTP if `http` is empty.
     pub clients: Vec<Listener>,
-    /// For HTTP alone. If there are any, `clients` serve only gRPC.
+    /// For HTTP only. If there are any, `clients` serve only gRPC.
     pub http: Vec<Listener>,
-    /// For metrics and health checks alone.
+    /// For metrics and health checks only.
     pub metrics: Vec<Listener>,
 }
 
-/// The settings of a server. The defaults are those of etcd.
+/// The settings of a server. The defaults match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The maximum size of a request, in bytes, without [`Options::MESSAGE_OVERHEAD`].
     pub request_bytes: usize,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
-    /// The maximum number of open calls of the services `KV` and `Lease`, on all connections.
-    /// Further ones are rejected immediately. The streams that renew leases do not count, since they
-    /// stay open.
+    /// The maximum number of open `KV` and `Lease` calls across all connections. Further calls are
+    /// rejected immediately. Keep-alive streams do not count, since they stay open.
     pub open_requests: u64,
-    /// The maximum size of the requests of these calls together, in bytes. Requests up to
+    /// The maximum total size of those calls' requests, in bytes. Requests up to
     /// [`Options::SMALL_BYTES`] are always admitted.
     pub open_bytes: u64,
-    /// How long a request to these services may take to arrive completely.
+    /// How long a client may take to send a whole `KV` or `Lease` request.
     pub sending_timeout: Duration,
-    /// If a connection has this many bytes of unread answers, its calls of these services are
-    /// rejected.
+    /// A connection's `KV` and `Lease` calls are rejected while it has this many bytes of unread
+    /// responses.
     pub unread_bytes: u64,
-    /// If all connections together have this many bytes of unread answers, calls of these services
-    /// are rejected on each connection that has unread answers.
+    /// While all connections together have this many bytes of unread responses, `KV` and `Lease`
+    /// calls are rejected on every connection that has any.
     pub all_unread_bytes: u64,
-    /// The maximum number of client connections, on all sockets except those for metrics. Further
-    /// ones wait to be accepted. `None` computes it from the number of files that the process may
-    /// open, without those that the node needs.
+    /// The maximum number of client connections, not counting the metrics listeners. Further
+    /// connections wait to be accepted. `None` uses the process's file descriptor limit, minus a
+    /// reserve for the node.
     pub connections: Option<usize>,
-    /// The maximum number of open requests of one connection.
+    /// The maximum number of concurrent requests per connection.
     pub concurrent_streams: u32,
-    /// A client is pinged after this time without data from it; zero: never.
+    /// The idle time after which a client is pinged. Zero disables pings.
     pub keepalive_interval: Duration,
-    /// How long a client may take to answer a ping before its connection is closed.
+    /// How long to wait for a ping ack before closing the connection.
     pub keepalive_timeout: Duration,
-    /// The minimum interval of a client's own pings while nothing else is sent to it. If it pings
-    /// more often, its connection is closed.
+    /// The minimum interval between a client's pings while nothing else is sent to it. A client
+    /// that pings more often is disconnected.
     pub keepalive_min_time: Duration,
-    /// How long the head of a request may take to arrive, and how long a new connection may be
-    /// idle.
+    /// The timeout for a request's headers, and for the first bytes of a new connection.
     pub head_timeout: Duration,
-    /// A watch that gets no events for this time is notified of its progress, if the client has
-    /// asked for that.
+    /// The time without events after which a watch gets a progress notification, if it asked for
+    /// them.
     pub watch_progress_interval: Duration,
     /// How long a shutdown waits for open requests.
     pub drain_timeout: Duration,
-    /// The number of threads for clients, at least 1.
+    /// The number of threads that serve clients, at least 1.
     pub threads: usize,
-    /// Whether there is a histogram of latencies for each method.
+    /// Whether to keep a latency histogram per method.
     pub extensive_metrics: bool,
-    /// A collector to which all metrics are sent by OTLP, and how often.
+    /// A collector to push all metrics to over OTLP, and the interval.
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the gRPC services are also served as JSON over HTTP.
     pub has_gateway: bool,
-    /// The host names that HTTP requests may have, without ports. Empty: all.
+    /// The allowed host names of HTTP requests, without ports. Empty allows all.
     pub allowed_hosts: Vec<String>,
-    /// The origins whose web pages may use HTTP, such as `http://example.com:8080`. Empty: all.
+    /// The allowed CORS origins, such as `http://example.com:8080`. Empty allows all.
     pub allowed_origins: Vec<String>,
-    /// The keys for JSON Web Tokens. `None`: logins get simple tokens.
+    /// The keys for JSON Web Tokens. With `None`, logins get simple tokens.
     pub jwt: Option<Jwt>,
-    /// Whether the common name in a client's certificate is its user, for gRPC without a token.
+    /// Whether a client certificate's common name identifies the user of gRPC calls without a
+    /// token.
     pub has_cert_users: bool,
-    /// The file to which all checks of permissions are appended.
+    /// The file to which all permission checks are appended.
     pub audit_log: Option<PathBuf>,
 }
 
 impl Options {
-    /// How many bytes a message may have beyond [`Options::request_bytes`]. So a request that is
-    /// slightly too large gets its own error.
+    /// How many bytes a message may have beyond [`Options::request_bytes`], so that a slightly
+    /// oversized request gets a specific error.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
-    /// A request up to this size, in bytes, is not rejected because of [`Options::open_bytes`].
+    /// Requests up to this size, in bytes, are exempt from [`Options::open_bytes`].
     pub const SMALL_BYTES: u64 = 4096;
 
     /// The maximum number of client connections.
@@ -106,7 +105,7 @@ impl Options {
         self.connections.unwrap_or_else(files)
     }
 
-    /// The limits of the services `KV` and `Lease`.
+    /// The limits for the `KV` and `Lease` services.
     pub(super) fn limits(&self) -> RequestLimits {
         RequestLimits {
             requests: self.open_requests,
@@ -143,7 +142,7 @@ impl Default for Options {
             head_timeout: Duration::from_secs(5 * 60),
             watch_progress_interval: Duration::from_secs(10 * 60),
             drain_timeout: Duration::from_secs(2),
-            // The other cores are for the workers of the node.
+            // The other cores are for the node's workers.
             threads: cores.div_ceil(2).clamp(1, 8),
             extensive_metrics: false,
             pushed_metrics: None,

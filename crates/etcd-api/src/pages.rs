@@ -1,4 +1,4 @@
-//! Health checks, versions and metrics over plain HTTP. Paths, bodies and codes are those of etcd.
+//! The HTTP endpoints for health checks, version and metrics. Paths, bodies and codes match etcd's.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// What the pages need.
+/// The state shared by the handlers.
 #[derive(Clone)]
 pub struct Pages {
     client: Client,
@@ -31,7 +31,7 @@ pub struct Pages {
 /// The query parameters, in order.
 type Parameters = Query<Vec<(String, String)>>;
 
-/// All pages.
+/// All endpoints.
 pub fn router(client: Client, metrics: Arc<Metrics>) -> Router {
     let pages = Pages { client, metrics };
     Router::new()
@@ -40,7 +40,7 @@ pub fn router(client: Client, metrics: Arc<Metrics>) -> Router {
         .with_state(pages)
 }
 
-/// The pages for monitoring: metrics and health checks.
+/// The monitoring endpoints: metrics and health checks.
 pub fn metrics_router(client: Client, metrics: Arc<Metrics>) -> Router {
     let pages = Pages { client, metrics };
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
@@ -81,7 +81,7 @@ pub fn not_found() -> Response<Body> {
     failure(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// An error in the form of Go's HTTP server.
+/// An error response in the format of Go's HTTP server.
 pub fn failure(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = page(status, PLAIN, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
@@ -95,7 +95,7 @@ fn not_allowed() -> Response<Body> {
     response
 }
 
-/// All values of a query parameter that are not empty.
+/// The non-empty values of a query parameter.
 fn values(parameters: &[(String, String)], name: &str) -> BTreeSet<String> {
     let of_name = parameters.iter().filter(|(key, value)| key == name && !value.is_empty());
     of_name.map(|(_, value)| value.clone()).collect()
@@ -161,7 +161,7 @@ pub async fn read_one_key(pages: &Pages, is_serializable: bool) -> Result<(), Er
 }
 
 /// One check of `/livez` (whether to restart the node) or `/readyz` (whether to send clients to
-/// it). Each check also has its own page below these.
+/// it). Each check also has its own subpath.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     /// The alarm CORRUPT is not raised.
@@ -178,7 +178,7 @@ const LIVE: [Check; 1] = [Check::SerializableRead];
 const READY: [Check; 4] =
     [Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
-/// Adds `/livez` and `/readyz`, the probes of Kubernetes.
+/// Adds the Kubernetes probes `/livez` and `/readyz`.
 pub fn add_probes(router: Router<Pages>) -> Router<Pages> {
     router
         .route("/livez", any(livez))

@@ -37,22 +37,22 @@ use crate::service::{
 use crate::{gateway, pages, status};
 use kv_service::Client;
 
-/// The routers for the kinds of sockets.
+/// One router for each kind of listener.
 pub struct Routers {
     /// For gRPC and HTTP.
     pub all: Router,
-    /// For gRPC alone.
+    /// For gRPC only.
     pub grpc: Router,
-    /// For HTTP alone.
+    /// For HTTP only.
     pub http: Router,
-    /// For metrics and health checks alone.
+    /// For metrics and health checks only.
     pub metrics: Router,
-    /// Sets the answer of gRPC's own health check.
+    /// Sets the status of the standard gRPC health service.
     pub health: HealthReporter,
 }
 
 impl Routers {
-    /// The services end their long streams when `stop` is cancelled.
+    /// The services end their long-lived streams when `stop` is cancelled.
     pub fn new(
         client: &Client,
         authenticator: Arc<Authenticator>,
@@ -92,12 +92,12 @@ impl Routers {
             .max_decoding_message_size(max_request_bytes);
         let monitor = MonitorServer::new(MonitorService::new(context))
             .max_decoding_message_size(max_request_bytes);
-        // The services for operators have no limits, so they work however many clients there are.
+        // The operator services have no limits, so they keep working under overload.
         let services = services.add_bounded(kv, options.limits());
         let services = services.add_bounded(lease, options.limits());
         let services = services.add(auth).add(cluster).add(maintenance).add(monitor);
-        // Watches have limits of their own; see `kv_statemachine::limits`. A request that
-        // waits for a lock uses a watch.
+        // Watches have their own limits; see `kv_statemachine::limits`. A request that waits for a
+        // lock uses a watch.
         let services = services.add(watch).add(lock).add(election).add(health_service);
         let grpc = with_reflection(services).router;
         let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
@@ -129,7 +129,7 @@ impl Routers {
     }
 }
 
-/// Collects gRPC services, each at the path of its name.
+/// Collects gRPC services, each routed by its name.
 struct Services {
     router: Router,
     authenticator: Arc<Authenticator>,
@@ -212,8 +212,8 @@ fn with_reflection(services: Services) -> Services {
     services.add(builder().build_v1().expect(valid)).add(builder().build_v1alpha().expect(valid))
 }
 
-/// Answers all paths without a service or page: methods of etcd that are not implemented yet, and
-/// unknown paths. The answer is a gRPC status for gRPC requests, and HTTP 404 for others.
+/// Handles all unrouted paths: etcd methods that are not implemented yet, and unknown paths.
+/// Responds with a gRPC status to gRPC requests, and with HTTP 404 to others.
 #[derive(Clone)]
 pub struct Fallback {
     metrics: Arc<Metrics>,

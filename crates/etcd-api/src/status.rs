@@ -1,5 +1,5 @@
-//! Converts errors to gRPC status codes. The pairs of code and message are those of etcd: clients
-//! match on the message, and retry depending on the code.
+//! Converts errors to gRPC statuses. Codes and messages match etcd's: clients match on the message,
+//! and retry depending on the code.
 
 use std::borrow::Borrow;
 
@@ -10,14 +10,14 @@ use kv_service::Error;
 use kv_statemachine::auth::AuthError;
 use raft_net::ChangeRejection;
 
-/// The status for an error of the store.
+/// The status for a store error.
 pub fn of_error(error: impl Borrow<Error>) -> Status {
     let error = error.borrow();
     Status::new(code(error), error.to_string())
 }
 
-/// The status for an error of the services `Lock` and `Election`. The code is nearly always
-/// `Unknown`, as in etcd: its server executes these requests with a client of its own, which loses
+/// The status for an error in the `Lock` and `Election` services. The code is nearly always
+/// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
 pub fn of_lock_error(error: &Error) -> Status {
     match error {
@@ -41,32 +41,32 @@ pub fn no_leader() -> Status {
     Status::unavailable(Error::NoLeader.to_string())
 }
 
-/// The status for requests and streams that the node cannot serve any more, since it stops.
+/// The status for requests and streams that end because the node is stopping.
 pub fn stopped() -> Status {
     of_error(&Error::Stopped)
 }
 
-/// The status for a request above the limits.
+/// The status for a request over the limits.
 pub fn too_many_requests() -> Status {
     of_error(&Error::TooManyRequests)
 }
 
-/// The status for a request whose timeout has passed.
+/// The status for a request whose deadline has passed.
 pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The status for a request that does not arrive completely in time.
+/// The status for a request whose body arrives too slowly.
 pub fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("the request was not sent whole in time; send it again")
 }
 
-/// The status for a call that sends more than is allowed without a user.
+/// The status for an anonymous call that exceeds its size limit.
 pub fn too_large_without_user() -> Status {
     Status::unauthenticated("the request is too large for a client without a valid token")
 }
 
-/// The status for a method of etcd that is not implemented yet.
+/// The status for an etcd method that is not implemented yet.
 pub fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
 }
@@ -75,7 +75,7 @@ fn code(error: &Error) -> Code {
     match error {
         Error::Request(error) => kv_code(*error),
         Error::TooLarge => Code::InvalidArgument,
-        // gRPC uses this code for answers above the size limit of a client.
+        // gRPC uses this code for responses over a client's size limit.
         Error::ResponseTooLarge { .. } => Code::ResourceExhausted,
         // etcd has no code for them.
         Error::TooManyRequests | Error::TransferTimedOut | Error::LockLost | Error::NotElected => {

@@ -38,10 +38,10 @@ pub struct NodeBuilder {
     store: Option<Arc<dyn StateStore>>,
 }
 
-/// Why a node does not start.
+/// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A setting, the data directory, the peer port or the cluster prevents the start.
+    /// A setting, the data directory, the peer port or the cluster prevents startup.
     #[error(transparent)]
     Replica(#[from] raft_replica::StartError),
     /// The directory holds etcd's data, which a new, empty store would replace.
@@ -55,7 +55,7 @@ pub enum StartError {
         /// The directory with etcd's data.
         directory: String,
     },
-    /// The corruption check at the start has failed.
+    /// The initial corruption check failed.
     #[error(transparent)]
     Inconsistent(#[from] Inconsistent),
 }
@@ -151,14 +151,14 @@ impl NodeBuilder {
         self
     }
 
-    /// The directory where etcd would have the data of this member. If it holds any, no new cluster
-    /// with an empty store is founded. The same is true for the data directory.
+    /// The directory where etcd would keep this member's data. If it or the data directory holds
+    /// etcd's data, the node does not bootstrap an empty cluster.
     pub fn etcd_data_dir(mut self, directory: impl Into<PathBuf>) -> NodeBuilder {
         self.etcd_data_dir = Some(directory.into());
         self
     }
 
-    /// The URLs at which clients reach this node. Clients get them with the list of members.
+    /// The URLs at which clients reach this node, as advertised in the member list.
     pub fn client_urls<U: Into<String>>(
         mut self,
         urls: impl IntoIterator<Item = U>,
@@ -174,33 +174,33 @@ impl NodeBuilder {
         self
     }
 
-    /// How much history is kept. `None`, the default, keeps all of it until a client compacts it.
-    /// The setting of the leader applies, so give all members the same.
+    /// How much history is kept. `None`, the default, keeps all of it until a client compacts. The
+    /// leader's setting applies, so use the same on all members.
     pub fn auto_compaction(mut self, setting: Option<AutoCompaction>) -> NodeBuilder {
         self.kv.auto_compaction = setting;
         self
     }
 
-    /// The settings of passwords and tokens. [`Client`](crate::Client) manages users and roles.
+    /// The settings for passwords and tokens. [`Client`](crate::Client) manages users and roles.
     pub fn auth(mut self, settings: AuthSettings) -> NodeBuilder {
         self.kv.auth = settings;
         self
     }
 
-    /// When the data of the members are compared, to find damaged data.
+    /// When to compare the members' data to detect corruption.
     pub fn corruption_checks(mut self, checks: CorruptionChecks) -> NodeBuilder {
         self.kv.corruption_checks = checks;
         self
     }
 
-    /// How much space is kept free on the file systems of the data directory. With less, puts are
+    /// How much space to keep free on the data directory's file systems. Below that, puts are
     /// rejected and the alarm NOSPACE is raised, until twice as much is free.
     pub fn disk_reserve(mut self, reserve: DiskReserve) -> NodeBuilder {
         self.replica = self.replica.disk_reserve(reserve);
         self
     }
 
-    /// Uses another source for the free disk space than the file systems.
+    /// Reads the free disk space from `source` instead of the file systems.
     pub fn disk_space_source(mut self, source: Arc<dyn DiskSpaceSource>) -> NodeBuilder {
         self.disk_space_source = Some(source);
         self
@@ -213,14 +213,14 @@ impl NodeBuilder {
         self
     }
 
-    /// Uses a state store of the caller. It must be open with the spaces
+    /// Uses a custom state store. It must be open with the keyspaces
     /// [`KvStateMachine::KEYSPACES`](kv_statemachine::KvStateMachine::KEYSPACES).
     pub fn state_store(mut self, store: Arc<dyn StateStore>) -> NodeBuilder {
         self.store = Some(store);
         self
     }
 
-    /// Whether the data directory is empty, so that a start needs the list of initial members.
+    /// Whether the data directory is empty, so that startup needs the list of initial members.
     ///
     /// # Errors
     ///
@@ -269,8 +269,8 @@ impl NodeBuilder {
         Ok(Node(KvService::start(opened, machine, store, disk, kv).await?))
     }
 
-    /// Refuses to start with an empty store where etcd has the data of this member. Replacing the
-    /// members of a cluster in this way, one by one, would lose all data.
+    /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
+    /// cluster's members one by one in that way would lose all data.
     fn check_no_etcd_data(&self) -> Result<(), StartError> {
         let settings = self.replica.settings();
         if !settings.has_log_in_data_dir() || directory::identify(&settings.data_dir)?.is_some() {
@@ -320,11 +320,11 @@ fn open_rocksdb(
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
     let directory = directory::state_dir(data_dir);
     let buffer = config.options.write_buffer_bytes as u64;
-    // The directory of the state may not exist yet.
+    // The state directory may not exist yet.
     config.options.write_buffer_bytes =
         directory::scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
-    // This space has the current version of each key. It gets Bloom filters, because each write of
-    // a key and each read of a single key looks there.
+    // This keyspace holds the current version of each key. It gets Bloom filters, because every
+    // write and every point read looks there.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned()];
     config.options.compactions_wait_for_space = true;
     Ok(Arc::new(RocksState::open(&directory, spaces, config)?))

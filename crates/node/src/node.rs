@@ -17,13 +17,14 @@ use raft_replica::Ending;
 /// # }
 /// ```
 ///
-/// A node that is dropped ends immediately, as in a crash; no acknowledged write is lost.
-/// [`Node::stop`] first transfers the leadership and makes the state durable. The data directory is
-/// free when the node has ended and its clients are dropped. A process should exit only after that.
+/// Dropping a node stops it immediately, as in a crash; no acknowledged write is lost.
+/// [`Node::stop`] first transfers leadership and makes the state durable. The data directory is
+/// released once the node has stopped and its clients are dropped. A process should not exit before
+/// that.
 pub struct Node(pub(crate) KvService);
 
 impl Node {
-    /// A client of this node. It may do everything, also while authentication is enabled.
+    /// A client of this node. It has all permissions, even while authentication is enabled.
     pub fn client(&self) -> Client {
         self.0.client()
     }
@@ -33,20 +34,20 @@ impl Node {
         self.client().peer_counts().into_iter().collect()
     }
 
-    /// Waits until the node has ended, for any reason.
+    /// Waits until the node has stopped, for any reason.
     pub async fn wait(&self) -> Ending {
         self.0.wait().await
     }
 
-    /// Stops the node: ends all watches, transfers the leadership if this node is the leader,
-    /// answers all callers that wait, makes the state durable and closes the connections. Takes a
-    /// second or two, and up to seven if large reads are in progress.
+    /// Stops the node gracefully: ends all watches, transfers leadership if this node is the
+    /// leader, responds to all waiting callers, makes the state durable and closes the connections.
+    /// Takes a second or two, or up to seven if large reads are in progress.
     pub async fn stop(self) -> Ending {
         self.0.stop().await
     }
 
-    /// Stops the node as [`Node::stop`] does, but without a transfer of the leadership. For a
-    /// cluster that stops as a whole.
+    /// Like [`Node::stop`], but without a leader transfer. Use it when the whole cluster is
+    /// stopping.
     pub async fn end(self) -> Ending {
         self.0.end().await
     }

@@ -17,14 +17,14 @@ use raft_storage::{LogWrite, StateMachine, StorageError};
 
 use crate::builder::{NodeBuilder, open_store};
 
-/// What is restored.
+/// What to restore from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreSource {
-    /// A backup of Balsa, or a snapshot of etcd.
+    /// A Balsa backup or an etcd snapshot.
     File(PathBuf),
     /// The same, but its SHA-256 may be wrong or missing, as in a copy of etcd's `member/snap/db`.
     UncheckedFile(PathBuf),
-    /// The data directory of an etcd that was stopped. It is only read.
+    /// The data directory of a stopped etcd. It is not modified.
     EtcdDataDir {
         /// etcd's `--data-dir`.
         data_dir: PathBuf,
@@ -45,15 +45,15 @@ pub struct Restored {
     pub revision: i64,
     /// The number of keys.
     pub keys: u64,
-    /// The number of leases. Each has its whole TTL again.
+    /// The number of leases. Each restarts with its full TTL.
     pub leases: u64,
     /// The number of users.
     pub users: u64,
-    /// How many keys named a lease that the backup does not have. They have no lease now.
+    /// How many keys referred to a lease that is not in the backup. They now have no lease.
     pub keys_of_missing_leases: u64,
 }
 
-/// Why a restore has failed.
+/// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The source cannot be used.
@@ -76,14 +76,14 @@ impl From<StorageError> for RestoreError {
 }
 
 impl NodeBuilder {
-    /// Makes the data directory of this member of a new cluster, with the data of a backup. Call it
-    /// for each initial member, with the same source, and then start them. It blocks until it is done.
+    /// Creates this member's data directory for a new cluster, from a backup. Call it for each
+    /// initial member with the same source, and then start them. This call blocks.
     ///
     /// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Use
     /// that if clients may have seen later revisions than the backup has.
     ///
-    /// The data directory must be empty. If the restore fails or is interrupted after it has begun
-    /// to write, no node starts with that directory until a restore has succeeded there.
+    /// The data directory must be empty. If the restore fails or is interrupted after it has
+    /// started writing, no node starts on that directory until a restore has succeeded there.
     ///
     /// # Errors
     ///
@@ -163,7 +163,7 @@ impl RestoreSource {
     }
 }
 
-/// Says what is wrong with the SHA-256 at the end of a file.
+/// Checks the SHA-256 at the end of a file. Returns the problem, if any.
 fn check_hash(mut file: &File) -> io::Result<Option<String>> {
     let length = file.metadata()?.len();
     // A database consists of whole pages.
@@ -187,7 +187,7 @@ fn check_hash(mut file: &File) -> io::Result<Option<String>> {
     Ok((hash.finish().as_ref() != expected).then(|| why.to_owned()))
 }
 
-/// Says which writes are only in etcd's write-ahead log.
+/// Checks for writes that are only in etcd's write-ahead log. Returns the problem, if any.
 fn check_wal(database: &File, directory: &Path) -> Result<Option<String>, BackupError> {
     let listed = fs::read_dir(directory).into_iter().flatten();
     let mut files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;

@@ -1,8 +1,8 @@
-//! The audit log: a line of JSON for each check of a permission, without values and passwords.
+//! The audit log: one JSON line per permission check, without values or passwords.
 //! `docs/security.md` describes the fields.
 //!
-//! A thread writes the lines, so a slow disk delays no request. If that thread is too far behind,
-//! lines are lost. This is counted, and noted in the file.
+//! A background thread writes the lines, so a slow disk does not delay requests. If the thread
+//! falls too far behind, lines are dropped. The loss is counted and noted in the file.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -22,16 +22,16 @@ use crate::metrics::Metrics;
 use kv_service::Error;
 use kv_service::server::Auditor;
 
-/// How often the waiting lines are written.
+/// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
-/// How many bytes of lines may wait.
+/// The maximum size of the buffer.
 const MAX_WAITING_BYTES: usize = 32 << 20;
-/// A rejected request is logged with this many keys at most.
+/// The maximum number of keys logged for a rejected request.
 const MAX_REJECTED_KEYS: usize = 16;
-/// Longer keys and names are cut.
+/// Longer keys and names are truncated.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// An open audit log. When it is dropped, the waiting lines are written.
+/// An open audit log. Dropping it flushes the buffered lines.
 pub struct AuditLog {
     waiting: Arc<Mutex<Waiting>>,
     /// The thread ends when the sender is dropped.
@@ -45,7 +45,7 @@ struct Waiting {
 }
 
 impl AuditLog {
-    /// Appends to a file.
+    /// Opens the file for appending.
     pub fn open(path: &Path, metrics: &Arc<Metrics>) -> io::Result<AuditLog> {
         append(path, "")?;
         let (waiting, (running, stop)) = (Arc::default(), mpsc::channel());
@@ -55,7 +55,7 @@ impl AuditLog {
         Ok(AuditLog { waiting, writer: Some((running, thread.spawn(move || writer.run(&stop))?)) })
     }
 
-    /// Begins to record a call.
+    /// Starts recording a call.
     pub fn begin(
         self: &Arc<Self>,
         method: &str,
@@ -77,7 +77,7 @@ impl Drop for AuditLog {
     fn drop(&mut self) {
         if let Some((running, thread)) = self.writer.take() {
             drop(running);
-            // An error is a panic, which has been reported.
+            // An error means that the thread panicked, which has already been reported.
             let _ = thread.join();
         }
     }
@@ -86,9 +86,9 @@ impl Drop for AuditLog {
 /// The lines of one gRPC call.
 struct Call {
     log: Arc<AuditLog>,
-    /// The fields that all its lines have.
+    /// The fields common to all lines of the call.
     head: String,
-    /// The other fields of its last line. A check that is repeated gets no second line.
+    /// The remaining fields of the last line, so that a repeated check is logged once.
     last: Mutex<String>,
     /// See [`Auditor::allow`].
     is_allowed: AtomicBool,
@@ -162,7 +162,7 @@ impl Writer {
 
     fn write(&mut self) {
         let Waiting { lines, mut lost } = std::mem::take(&mut *lock(&self.waiting));
-        // The write that failed may have ended within a line.
+        // Start with a newline: the failed write may have stopped mid-line.
         let note = || format!("\n{{\"ts\":\"{}\",\"lost\":{}}}\n", now(), self.unnoted);
         if self.unnoted > 0 && append(&self.path, &note()).is_ok() {
             self.unnoted = 0;
@@ -180,7 +180,7 @@ impl Writer {
     }
 }
 
-/// The file is opened each time, so that it can be rotated by renaming it.
+/// Reopens the file on every write, so that it can be rotated by renaming.
 fn append(path: &Path, text: &str) -> io::Result<()> {
     let file = File::options().append(true).create(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
@@ -204,13 +204,13 @@ fn describe(need: &Need) -> Option<Value> {
     })
 }
 
-/// A key or a name for a log. Bytes that are not printable ASCII are escaped.
+/// Truncates a key or name for logging, and escapes bytes that are not printable ASCII.
 pub fn shorten(text: &[u8]) -> String {
     let (shown, rest) = text.split_at(text.len().min(MAX_TEXT_BYTES));
     format!("{}{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
 }
 
-/// The address of a client for a log.
+/// Formats a client address for logging.
 pub fn address(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
 }

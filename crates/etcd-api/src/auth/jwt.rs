@@ -14,12 +14,12 @@ use jsonwebtoken::{
 };
 use serde_json::{Value, json};
 
-/// How many verified tokens are remembered. A signature costs more to check than a whole request.
+/// The size of the cache of verified tokens. Checking a signature costs more than a whole request.
 const MAX_VERIFIED: usize = 10_000;
-/// By how much the clock of whoever issued a token may be ahead, in seconds.
+/// How far the issuer's clock may be ahead.
 const CLOCK_SKEW_SECONDS: u64 = 60;
 
-/// Signs and verifies tokens with one key. All members need the same one.
+/// Signs and verifies tokens. All members need the same key.
 #[derive(Clone)]
 pub struct Jwt(Arc<Keys>);
 
@@ -31,7 +31,7 @@ struct Keys {
     verified: Mutex<HashMap<String, Claims>>,
 }
 
-/// What a token says. Times are in seconds since 1970.
+/// The claims of a token. Times are Unix timestamps in seconds.
 #[derive(Clone)]
 struct Claims {
     user: String,
@@ -57,9 +57,9 @@ pub enum JwtError {
 }
 
 impl Jwt {
-    /// `method` is a name such as `RS256`. Keys are in PEM, and a public key may be in a certificate.
-    /// For the methods `HS…`, `private` is the secret. Without a private key, nobody can log in, and
-    /// only tokens from elsewhere are accepted. New tokens are valid for `ttl`.
+    /// `method` is a name such as `RS256`. Keys are PEM-encoded, and the public key may be a
+    /// certificate. For the `HS…` methods, `private` is the secret. Without a private key, logins
+    /// fail and only tokens issued elsewhere are accepted. New tokens are valid for `ttl`.
     ///
     /// # Errors
     ///
@@ -95,7 +95,7 @@ impl Jwt {
         self.0.private.is_some()
     }
 
-    /// Makes a token for a user whose password was checked at an auth revision.
+    /// Issues a token for a user whose password was checked at the given auth revision.
     pub(super) fn sign(&self, user: &str, revision: u64) -> Result<String, JwtError> {
         let expires = get_current_timestamp().saturating_add(self.0.ttl.as_secs());
         let claims = json!({ "username": user, "revision": revision, "exp": expires });
@@ -119,7 +119,7 @@ impl Jwt {
         claims.valid.contains(&get_current_timestamp()).then_some((claims.user, claims.revision))
     }
 
-    /// Checks the method and the signature, but not the time.
+    /// Checks the method and the signature, but not the validity period.
     fn decode(&self, token: &str) -> Option<Claims> {
         let mut validation = Validation::new(self.0.algorithm);
         validation.required_spec_claims.clear();
@@ -138,7 +138,7 @@ impl Jwt {
     }
 }
 
-/// Leaves the keys out.
+/// Omits the keys.
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Jwt({:?})", self.0.algorithm)

@@ -1,4 +1,4 @@
-//! Finds out who makes a gRPC call, and rejects callers who may not use its method.
+//! Authenticates each gRPC call, and rejects callers who may not use its method.
 //!
 //! ```text
 //!   token, or name in the certificate ─▶ Caller ─▶ the method's row in RULES ─▶ service
@@ -6,11 +6,11 @@
 //!                     a Client that acts as this caller, and checks the keys ◀────┘
 //! ```
 //!
-//! This happens before the message is read. A client can hold its message back until it has lost
-//! its permission, so each method that needs one checks it again.
+//! This happens before the message is read. A client could delay its message until after it has
+//! lost a permission, so every method that needs one checks it again.
 //!
-//! The gateway calls the same services, so the same rules hold there. The pages (`/health`,
-//! `/livez`, `/readyz`, `/version`, `/metrics`) are open to all.
+//! The gateway calls the same services, so the same rules apply. The HTTP endpoints `/health`,
+//! `/livez`, `/readyz`, `/version` and `/metrics` are open to all.
 
 mod audit;
 pub mod jwt;
@@ -33,7 +33,7 @@ use kv_service::server::{Identity, network};
 
 pub use jwt::{Jwt, JwtError};
 
-/// What a caller needs for a method, while authentication is enabled.
+/// What a method requires of its caller while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
     /// Nothing. Tokens are ignored.
@@ -42,9 +42,10 @@ enum Rule {
     Anybody,
     /// A token or a certificate.
     User,
-    /// That, and what the text says. The [`Client`] checks this, since it depends on the message.
+    /// A user with the described permission. The [`Client`] checks it, since it depends on the
+    /// message.
     UserWith(&'static str),
-    /// As [`Rule::UserWith`], but each message of the stream is rejected by itself.
+    /// Like [`Rule::UserWith`], but each message of the stream is checked separately.
     EachMessage(&'static str),
     /// The role `root`.
     Root,
@@ -54,8 +55,8 @@ use Rule::{Anybody, EachMessage, Open, Root, User, UserWith};
 
 const BELOW_NAME: Rule = UserWith("read on `NAME/…`, write on its own key and the lease's keys");
 
-/// The rules of all methods, by service. They are those of etcd 3.7. A method without a row needs
-/// the role `root`. A test compares this with the table in `docs/security.md`.
+/// The rule for every method, as in etcd 3.7. An unlisted method requires the role `root`. A test
+/// compares this with the table in `docs/security.md`.
 #[rustfmt::skip]
 const RULES: &[(&str, &[&str], Rule)] = &[
     ("etcdserverpb.KV", &["Range", "RangeStream"], UserWith("read on the whole range")),
@@ -94,19 +95,19 @@ const RULES: &[(&str, &[&str], Rule)] = &[
     ("grpc.reflection.v1alpha.ServerReflection", &["ServerReflectionInfo"], Open),
 ];
 
-/// The rule of `SERVICE/METHOD`.
+/// The rule for `SERVICE/METHOD`.
 fn rule_of(method: &str) -> Option<Rule> {
     let (service, method) = method.split_once('/')?;
     let row = RULES.iter().find(|(name, methods, _)| *name == service && methods.contains(&method));
     row.map(|(.., rule)| *rule)
 }
 
-/// The other side of a connection. Each request has this in its extensions.
+/// The remote end of a connection. Every request carries this in its extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Remote {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// The common name in its certificate, if that counts as the name of a user.
+    /// The common name in the client certificate, if common names identify users.
     pub user: Option<Arc<str>>,
 }
 
@@ -117,16 +118,16 @@ impl Remote {
     }
 }
 
-/// How many bytes the messages of an [`AnonymousCall`] may have together.
+/// The maximum total size of the messages of an [`AnonymousCall`].
 pub const MAX_ANONYMOUS_BYTES: usize = 8 * 1024;
-/// How many of these calls may be open for one address.
+/// The maximum number of open anonymous calls per address.
 const MAX_ANONYMOUS_CALLS: usize = 1000;
 
-/// The number of open calls without a user, by address.
+/// The number of open anonymous calls, by address.
 type AnonymousCounts = Arc<Mutex<HashMap<Option<IpAddr>, usize>>>;
 
 /// An open call without a user, such as a login, while authentication is enabled. Anybody can make
-/// such calls. So they have small limits of their own, and cannot use up those of users.
+/// such calls, so they have separate, small limits and cannot starve authenticated users.
 pub struct AnonymousCall {
     counts: AnonymousCounts,
     address: Option<IpAddr>,
@@ -152,7 +153,7 @@ impl Drop for AnonymousCall {
     }
 }
 
-/// In the extensions of a request: the result of [`Authenticator::admit`].
+/// Caches the result of [`Authenticator::admit`] in the request's extensions.
 #[derive(Clone)]
 struct Admitted(Option<Arc<AnonymousCall>>);
 
@@ -186,7 +187,7 @@ impl Authenticator {
         })
     }
 
-    /// Whether there is nothing to find out, check or record for a call. It is anonymous then.
+    /// Whether the call needs no authentication, check or audit record. Such a call is anonymous.
     pub fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.audit.is_none()
             && token_in(request).is_none()
@@ -212,7 +213,7 @@ impl Authenticator {
         Ok(anonymous)
     }
 
-    /// Applies the rule of the method. Returns whether the call has a user.
+    /// Applies the method's rule. Returns whether the call has a user.
     async fn check<B>(&self, request: &mut Request<B>) -> Result<bool, Status> {
         let uri = request.uri().clone();
         let method = uri.path().trim_start_matches('/');
@@ -248,14 +249,14 @@ impl Authenticator {
             _ => {}
         }
         checked.map_err(|error| status(&error))?;
-        // Some rules admit a JWT whose login has ended. It must not get the limits of users.
+        // Some rules admit a JWT whose login has ended. It must not get a user's limits.
         let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
         request.extensions_mut().insert(client);
         Ok(has_user)
     }
 
-    /// A token has priority over a certificate. While authentication is disabled, an invalid token
-    /// counts as none.
+    /// A token takes precedence over a certificate. While authentication is disabled, an invalid
+    /// token is ignored.
     async fn identify(
         &self,
         token: Option<HeaderValue>,
@@ -281,11 +282,11 @@ impl Authenticator {
             self.client.catch_up().await?;
         }
         let current = self.client.auth_status().revision;
-        // With a revision from the future, a token would outlive changes of the password.
+        // A token with a future revision would survive password changes.
         if revision > current {
             return Err(AuthError::InvalidToken.into());
         }
-        // As in etcd, any change of users or roles outdates a JWT, but only for keys.
+        // As in etcd, any change to users or roles makes a JWT stale, but only for key access.
         let token_error = (revision < current).then_some(AuthError::OldRevision);
         let caller = Caller::User { name, auth_revision: Some(revision) };
         Ok(Identity { caller, token_error, auditor: None })
@@ -333,7 +334,7 @@ impl Authenticator {
         let address = remote.address.map(|address| address.ip());
         match (self.client.check_password(user, password, address).await?, self.jwt.clone()) {
             (Caller::User { name, auth_revision: Some(revision) }, Some(jwt)) => {
-                // With RSA this takes milliseconds.
+                // RSA signing takes milliseconds.
                 let signed = tokio::task::spawn_blocking(move || jwt.sign(&name, revision)).await;
                 signed
                     .map_err(|_| Error::Stopped)?
@@ -367,7 +368,7 @@ mod tests {
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
         ] {
             let pool = DescriptorPool::decode(files).expect("they are valid");
-            // That package is served on the port for peers only.
+            // That package is only served on the peer port.
             for service in pool.services().filter(|it| it.package_name() != "balsa.raft.v1") {
                 methods.extend(
                     service.methods().map(|it| format!("{}/{}", service.full_name(), it.name())),

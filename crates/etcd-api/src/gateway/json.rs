@@ -1,5 +1,5 @@
-//! Protobuf messages as JSON, in etcd's form: fields have the names of the `.proto` files, 64-bit
-//! integers are strings, `bytes` are base64, and fields with default values are left out.
+//! Protobuf messages as JSON, in etcd's form: fields are named as in the `.proto` files, 64-bit
+//! integers are strings, `bytes` are base64, and fields with default values are omitted.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -22,30 +22,29 @@ use tonic::Status;
 use crate::admission::{OpenRequests, Overloaded, RequestLimits, RequestPermit};
 use crate::status;
 
-/// Larger messages are converted where this delays no other client.
+/// Larger messages are converted without blocking other clients.
 const LARGE_BYTES: usize = 64 * 1024;
 
-/// Runs a conversion of this many bytes. If it takes long, other tasks move to another thread.
+/// Runs a conversion. For a large one, other tasks first move to another thread.
 fn convert<T>(bytes: usize, conversion: impl FnOnce() -> T) -> T {
     if bytes > LARGE_BYTES { tokio::task::block_in_place(conversion) } else { conversion() }
 }
 
-/// The limits for the JSON of requests.
+/// Limits on JSON requests.
 #[derive(Clone, Debug)]
 pub struct JsonLimits {
     /// The maximum size of one message, in bytes of JSON.
     pub message_bytes: usize,
-    /// The limits for all requests together.
+    /// The limits shared by all requests.
     pub requests: RequestLimits,
     /// Where requests are counted.
     pub open: Arc<OpenRequests>,
-    /// The large messages that may be converted at the same time. A conversion may need 80 times
-    /// the size of the JSON.
+    /// Limits concurrent conversions of large messages. A conversion may need 80 times the size of
+    /// the JSON.
     pub conversions: Arc<Semaphore>,
 }
 
-/// Reads JSON objects, one after another, from the body of a request. Space between them is
-/// ignored.
+/// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
 ///
 /// A large object counts as an open request until it is converted. The gRPC service counts the
 /// message after that.
@@ -53,16 +52,16 @@ pub struct JsonMessages {
     body: BodyDataStream,
     kind: MessageDescriptor,
     limits: JsonLimits,
-    /// The beginning of the next object.
+    /// The part of the next object received so far.
     received: BytesMut,
     end: ObjectEnd,
     permit: Option<Arc<RequestPermit>>,
-    /// When the next object must have arrived; `None` while a stream may be silent.
+    /// The deadline for the next object; `None` while a stream may be idle.
     deadline: Option<Instant>,
 }
 
 impl JsonMessages {
-    /// Reads messages of a kind. A stream may wait before each message, but not within one.
+    /// Reads messages of type `kind`. A stream may be idle between messages, but not within one.
     pub fn new(
         body: Body,
         kind: MessageDescriptor,
@@ -81,8 +80,8 @@ impl JsonMessages {
         }
     }
 
-    /// The next message in the encoding of protobuf; `None` at the end of the body. If the future
-    /// is dropped, a message may be lost.
+    /// Returns the next message, protobuf-encoded, or `None` at the end of the body. Not cancel
+    /// safe: dropping the future may lose a message.
     ///
     /// # Errors
     ///
@@ -96,7 +95,7 @@ impl JsonMessages {
                 let timeout = self.limits.requests.send_timeout;
                 self.deadline.get_or_insert_with(|| Instant::now() + timeout);
             } else {
-                // Only space has arrived. A stream may be silent after it.
+                // Only whitespace has arrived, so a stream may stay idle.
                 self.received.clear();
                 (self.end, self.permit) = (ObjectEnd::default(), None);
             }
@@ -146,8 +145,8 @@ impl JsonMessages {
         counted.map_err(|Overloaded| status::too_many_requests())
     }
 
-    /// Reads the rest of a message that is too large. Otherwise the connection would end before the
-    /// client has read the error.
+    /// Drains an oversized message. Otherwise the connection would close before the client has read
+    /// the error.
     async fn reject_large(&mut self) -> Status {
         while let Ok(Some(_)) = self.read().await {}
         let most = self.limits.message_bytes;
@@ -159,20 +158,20 @@ fn incomplete() -> Status {
     Status::invalid_argument("unexpected EOF")
 }
 
-/// Finds the end of a JSON object whose bytes arrive in pieces. Each byte is read once.
+/// Finds the end of a JSON object that arrives in chunks, scanning each byte once.
 #[derive(Debug, Default)]
 struct ObjectEnd {
     /// How many bytes were read.
     read: usize,
-    /// How many objects are open.
+    /// The nesting depth.
     depth: usize,
     is_string: bool,
     is_escaped: bool,
 }
 
 impl ObjectEnd {
-    /// The length of the first object, with the space before it; `None` if its end is not there
-    /// yet. The bytes begin with those of the last call.
+    /// The length of the first object, including leading whitespace, or `None` if it is incomplete.
+    /// `bytes` must start with the bytes of the previous call.
     fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Status> {
         for &byte in &bytes[self.read..] {
             self.read += 1;
@@ -196,7 +195,7 @@ impl ObjectEnd {
     }
 }
 
-/// Converts a JSON object to a message in the encoding of protobuf. Unknown fields are ignored.
+/// Converts a JSON object to an encoded protobuf message. Unknown fields are ignored.
 fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let read = || serde_json::Deserializer::from_slice(json);
@@ -207,9 +206,9 @@ fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     Ok(message.encode_to_vec().into())
 }
 
-/// Reads the JSON of a message, or of a list of messages, and rejects fields that occur twice, as
-/// etcd does. [`DynamicMessage`] would use the last value: `{"compare":[…],"compare":[]}` would be
-/// a transaction without a condition.
+/// Walks the JSON of a message or a list of messages, and rejects duplicate fields, as etcd does.
+/// [`DynamicMessage`] would use the last value, which makes `{"compare":[…],"compare":[]}` an
+/// unconditional transaction.
 struct NoDuplicates(MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for NoDuplicates {
@@ -260,8 +259,8 @@ impl<'de> Visitor<'de> for NoDuplicates {
 
 /// Converts an encoded message to JSON.
 ///
-/// It does so without a [`DynamicMessage`], which needs about 600 bytes for each key: one range
-/// over the whole store could exhaust the memory.
+/// This avoids [`DynamicMessage`], which needs about 600 bytes per key: one range over the whole
+/// store could exhaust memory.
 ///
 /// # Errors
 ///
@@ -279,7 +278,7 @@ fn write_message(
     json: &mut String,
 ) -> Result<(), DecodeError> {
     json.push('{');
-    // The elements of a list are fields with the same tag, one after another.
+    // The elements of a repeated field are consecutive fields with the same tag.
     let (mut last_tag, mut end) = (0, "");
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(message)?;
@@ -340,7 +339,7 @@ fn write_value(kind: &Kind, message: &mut Bytes, json: &mut String) -> Result<()
     Ok(())
 }
 
-/// The content of a field with a length.
+/// The content of a length-delimited field.
 fn content(message: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut field = Bytes::new();
     let context = DecodeContext::default();
@@ -374,7 +373,7 @@ mod tests {
         pool().get_message_by_name(&name).expect("etcd has the message")
     }
 
-    /// Writes a message with the library, and with the code of this file.
+    /// Asserts that `from_message` and `prost_reflect` produce the same JSON.
     #[track_caller]
     fn assert_written_as_by_the_library(name: &str, message: &impl Message) {
         let encoded = Bytes::from(message.encode_to_vec());
@@ -499,7 +498,7 @@ mod tests {
         to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");
     }
 
-    /// The messages of a stream that has sent these pieces and stays open.
+    /// A stream that has sent these chunks and stays open.
     fn open_stream(pieces: Vec<String>) -> JsonMessages {
         let pieces = stream::iter(pieces).map(Ok::<_, Infallible>);
         let limits = JsonLimits {

@@ -6,14 +6,14 @@
 //!   JSON ◀──────────── message ◀───────────────────────┘
 //! ```
 //!
-//! So a call has the same limits, errors and metrics as over gRPC, and no method has code of its
-//! own here. A new method needs a row in [`METHODS`].
+//! So a call has the same limits, errors and metrics as over gRPC, and there is no per-method code
+//! here. A new method only needs a row in [`METHODS`].
 //!
-//! A stream is answered with a line for each message: `{"result":…}`, and `{"error":…}` if it
-//! fails. Its requests may follow one another in the body. Most clients send the whole body before
-//! they read the answer; with a WebSocket they can do both at the same time.
+//! A streaming response has one line per message: `{"result":…}`, or `{"error":…}` on failure.
+//! Streaming requests are concatenated in the body. Most clients send the whole body before they
+//! read the response; a WebSocket lets them do both at once.
 //!
-//! Codes and bodies are those of the Go library `grpc-gateway`, which etcd uses.
+//! Status codes and bodies match the Go library `grpc-gateway`, which etcd uses.
 
 mod json;
 mod websocket;
@@ -49,19 +49,19 @@ use super::go_grpc::parse_timeout;
 use super::options::Options;
 use json::{JsonLimits, JsonMessages};
 
-/// The JSON of a message is longer than the message: base64 alone needs a third more.
+/// JSON is longer than the message it encodes: base64 alone adds a third.
 const JSON_BYTES_PER_BYTE: usize = 2;
-/// How many large requests are converted from JSON at the same time.
+/// How many large requests are converted from JSON concurrently.
 const LARGE_CONVERSIONS: usize = 1;
-/// An answer is sent in pieces of this size.
+/// Responses are sent in chunks of this size.
 const PIECE_BYTES: usize = 64 * 1024;
-/// For how long the body of a rejected request is read.
+/// How long to drain the body of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-/// What the names of headers for the gRPC service begin with.
+/// The prefix of headers that are forwarded as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The pages under `/v3/` and `/balsa/`. They call `services`, which serves gRPC. With an
-/// authenticator, callers are checked before their JSON is read.
+/// The routes under `/v3/` and `/balsa/`, which call the gRPC `services`. With an authenticator,
+/// callers are checked before their JSON is read.
 pub fn router(
     services: Router,
     authenticator: Option<Arc<Authenticator>>,
@@ -92,7 +92,7 @@ async fn answer(
 struct Gateway {
     services: Grpc<Router>,
     authenticator: Option<Arc<Authenticator>>,
-    /// The methods by their paths in HTTP.
+    /// The methods, by HTTP path.
     methods: HashMap<&'static str, MethodDescriptor>,
     limits: JsonLimits,
 }
@@ -133,7 +133,7 @@ impl Gateway {
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(&unread));
         extensions.insert(RenewalStreams::of(&head.extensions));
-        // The certificate is not a user here: a browser would send it for any web page.
+        // Ignore the certificate's user: a browser would present it on behalf of any web page.
         extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
         let answer = self.call(method, metadata, extensions, body).await;
         if method.is_server_streaming() {
@@ -153,7 +153,7 @@ impl Gateway {
         }
     }
 
-    /// Calls the method, and waits for its first message. The rest is read when the client reads.
+    /// Calls the method and waits for its first message. The rest is read as the client reads.
     async fn call(
         &self,
         method: &MethodDescriptor,
@@ -169,7 +169,7 @@ impl Gateway {
         let limits = match self.admit(&mut head).await {
             Ok(limits) => limits,
             Err(rejection) => {
-                // If the body is not read, the connection is reset, and the answer may be lost.
+                // An unread body resets the connection, which may lose the response.
                 let discard = body.into_data_stream().all(async |piece| piece.is_ok());
                 let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
                 return Err(rejection);
@@ -187,7 +187,7 @@ impl Gateway {
             if next.is_none()
                 && let Some(messages) = &mut rest
             {
-                // As in etcd, an invalid message ends the requests, and the answers go on.
+                // As in etcd, an invalid message ends the request stream, but responses continue.
                 next = messages.next().await.ok().flatten();
             }
             next.map(|message| (message, (None, rest)))
@@ -299,8 +299,8 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, the headers of a trace, and
-/// `Grpc-Metadata-NAME` as `NAME`. No service reads the other headers that etcd passes on.
+/// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, the trace headers, and
+/// `Grpc-Metadata-NAME` as `NAME`. No service reads the other headers that etcd forwards.
 fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -326,7 +326,7 @@ fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
     Ok(MetadataMap::from_headers(metadata))
 }
 
-/// The body of an answer in one message. It counts as unread until nearly all of it is sent.
+/// The body of a unary response. It counts as unread until nearly all of it is sent.
 struct InPieces {
     rest: Bytes,
     _unread: UnreadResponse,
@@ -354,7 +354,7 @@ impl http_body::Body for InPieces {
     }
 }
 
-/// Passes messages to gRPC and back in their encoded form.
+/// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy)]
 struct Encoded;
 

@@ -1,4 +1,4 @@
-//! Tests of streams over HTTP and WebSockets, with a service that answers each request at once.
+//! Tests of streams over HTTP and WebSockets, against an echo service.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -24,15 +24,15 @@ use super::*;
 use crate::connection::ConnectionHandler;
 use crate::metrics::Metrics;
 
-/// The longest time that a test waits for something.
+/// The timeout for everything that a test waits for.
 const LIMIT: Duration = Duration::from_secs(30);
 /// A request to cancel this watch ends the stream.
 const END: i64 = -1;
 /// A request to cancel this watch is rejected.
 const FAIL: i64 = -2;
 
-/// Answers each request to cancel a watch. The answer also has the token of the call. As in etcd,
-/// the stream goes on after the last request.
+/// Echoes each cancel request, along with the call's token. As in etcd, the stream stays open after
+/// the last request.
 struct Echo {
     /// Gets a message when a call ends.
     ended: mpsc::UnboundedSender<()>,
@@ -107,7 +107,7 @@ fn serve() -> Served {
 }
 
 impl Served {
-    /// Sends a request with the beginning of its body.
+    /// Sends a request with the first part of its body.
     async fn post(&self, body: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.expect("it listens");
         let head = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
@@ -133,7 +133,7 @@ impl Served {
         timeout(LIMIT, self.ended.recv()).await.expect("the service notices it");
     }
 
-    /// Ends the server, and checks that no connection is left.
+    /// Stops the server, and checks that no connection is left.
     async fn end(self) {
         self.stop.cancel();
         self.tasks.close();
@@ -251,7 +251,7 @@ async fn a_websocket_is_a_connection_until_it_ends() {
     let mut socket = served.websocket(None).await;
     socket.send(cancel(1).into()).await.expect("it is open");
     timeout(LIMIT, socket.next()).await.expect("it answers").expect("it is open").expect("valid");
-    // The task that accepts, and that of the connection.
+    // The accept task and the connection task.
     assert_eq!(served.tasks.len(), 2);
     drop(socket);
     served.end().await;

@@ -1,9 +1,9 @@
-//! A WebSocket for a stream: each message of the client is a JSON request, and each line of the
-//! answer is a message to the client.
+//! Streams over WebSockets: each client message is a JSON request, and each line of the response is
+//! a message to the client.
 //!
-//! JavaScript in a browser cannot read an answer while it still sends requests, except with a
-//! WebSocket. It cannot set headers for that, so it passes the token in the list of protocols:
-//! `new WebSocket("ws://HOST:2379/v3/watch", ["Bearer", token])`.
+//! A WebSocket is the only way for browser JavaScript to read a response while it is still sending
+//! requests. It cannot set headers on one, so it passes the token as a subprotocol: `new
+//! WebSocket("ws://HOST:2379/v3/watch", ["Bearer", token])`.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -21,14 +21,14 @@ use tokio::time::timeout;
 
 use super::Gateway;
 
-/// The maximum size of a message from the client. Requests of streams are small.
+/// The maximum size of a client message. Streaming requests are small.
 const MESSAGE_BYTES: usize = 64 * 1024;
-/// How many messages may wait until the service reads them.
+/// How many messages may be queued for the service.
 const WAITING_MESSAGES: usize = 8;
-/// How long a client may take to confirm that the WebSocket is closed.
+/// How long a client may take to complete the close handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Accepts a WebSocket, and calls the method of the path with it.
+/// Accepts a WebSocket, and connects it to the method at the request's path.
 pub fn answer(
     gateway: Arc<Gateway>,
     upgrade: WebSocketUpgrade,
@@ -53,7 +53,7 @@ pub fn answer(
         .on_upgrade(move |socket| run(gateway, call, sender, socket))
 }
 
-/// `Bearer, TOKEN` in the list of protocols is the header `Authorization: Bearer TOKEN`.
+/// Translates the subprotocol list `Bearer, TOKEN` to `Authorization: Bearer TOKEN`.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocols = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     let (_, token) = protocols.split_once("Bearer,")?;

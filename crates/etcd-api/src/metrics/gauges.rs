@@ -1,5 +1,4 @@
-//! Metrics whose values are read from the node, its peers and its process when the metrics are
-//! rendered.
+//! Metrics that are read from the node, its peers and its process at scrape time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +16,7 @@ use kv_statemachine::Alarm;
 use kv_statemachine::watch::WatchCounts;
 use raft_net::tls::TlsStatus;
 
-/// Sets the gauges of the versions. They never change.
+/// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
     let api = ("server_version", crate::API_VERSION.to_owned());
     let help = "The level of etcd's API that is served.";
@@ -29,7 +28,7 @@ pub fn set_versions(registry: &Registry) {
     registry.gauge("balsa_build_info", "Which version is running.", &[own]).set(1);
 }
 
-/// Sets the gauges of the format versions.
+/// Sets the format version gauges.
 pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
     let set = |name, help, version| registry.gauge(name, help, &[]).set(version);
     let help = "The newest format version that this member knows.";
@@ -40,7 +39,7 @@ pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
     set("balsa_data_format_version", help, versions.data);
 }
 
-/// Sets the gauges of the node's status.
+/// Sets the gauges that come from the node's status.
 pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let member = ("server_id", format!("{:x}", status.header.member));
     registry.gauge("etcd_server_id", "Which member it is.", &[member]).set(1);
@@ -74,8 +73,8 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     set("balsa_disk_free_bytes", help, free_bytes);
 }
 
-/// Sets the metrics of leases. Those that were granted and revoked are counted in the state, so
-/// they are equal on all members and survive restarts.
+/// Sets the lease metrics. Grants and revocations are counted in the replicated state, so they are
+/// equal on all members and survive restarts.
 fn set_leases(registry: &Registry, leases: &LeaseCounts) {
     registry.gauge("balsa_leases", "How many leases there are.", &[]).set(leases.existing as f64);
     let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
@@ -89,7 +88,7 @@ fn set_leases(registry: &Registry, leases: &LeaseCounts) {
     count("etcd_server_lease_expired_total", help, leases.expired);
 }
 
-/// Sets the metrics of watches.
+/// Sets the watch metrics.
 fn set_watches(registry: &Registry, watches: &WatchCounts) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
     set("etcd_debugging_mvcc_watch_stream_total", "Open streams of watches.", watches.streams);
@@ -102,8 +101,8 @@ fn set_watches(registry: &Registry, watches: &WatchCounts) {
     registry.counter("etcd_debugging_mvcc_events_total", help, &[]).absolute(watches.events);
 }
 
-/// Sets the gauges of alarms. `known` gets all alarms that were ever raised, so that the gauge of
-/// a cleared alarm is 0.
+/// Sets the alarm gauges. `known` collects every alarm ever raised, so that a cleared alarm is
+/// reported as 0.
 pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Alarm]) {
     known.extend(raised);
     for alarm in known.iter() {
@@ -115,7 +114,7 @@ pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Al
     }
 }
 
-/// Sets the metrics about the certificates of a port.
+/// Sets the TLS metrics of a port.
 pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
     let labels = [("port", port.to_owned())];
     if let Some(seconds) = status.expires_at {
@@ -142,7 +141,7 @@ pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
     registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.rejected());
 }
 
-/// Sets the counters of the traffic with clients.
+/// Sets the client traffic counters.
 pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     let set = |name, help, value| registry.counter(name, help, &[]).absolute(value);
     let (received, sent) = bytes.read();
@@ -152,14 +151,14 @@ pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     set("etcd_network_client_grpc_sent_bytes_total", help, sent);
 }
 
-/// The maximum size of the state, in bytes: the quota, or else the space on the disk. Alerts for
-/// etcd compare the size and its growth with this value, so they warn before the disk is full.
+/// The maximum size of the state, in bytes: the quota, or else the available disk space. etcd's
+/// alerts compare the size and its growth with this value, so they fire before the disk is full.
 fn max_state_bytes(status: &NodeStatus) -> u64 {
     let disk = status.free_bytes.map(|free| status.db_bytes.saturating_add(free));
     status.quota_bytes.or(disk).unwrap_or(u64::MAX)
 }
 
-/// Sets the counters of the traffic with each peer. They are created when a peer is first seen.
+/// Sets the traffic counters of each peer, creating them when the peer is first seen.
 pub fn set_peer_counters(
     registry: &Registry,
     counts: &BTreeMap<NodeId, PeerCounts>,
@@ -218,8 +217,8 @@ pub fn record_round_trip(registry: &Registry, peer: NodeId, took: Duration) {
     registry.seconds("etcd_network_peer_round_trip_time_seconds", help, &[to]).record(took);
 }
 
-/// Sets the gauges of the process. If the system does not report a value, the gauge keeps the last
-/// one.
+/// Sets the process gauges. A gauge keeps its last value if the system does not report one. Most
+/// come from `/proc`, which only Linux has.
 pub fn set_process(registry: &Registry) {
     let set = |name, help, value: Option<f64>| {
         let gauge = registry.gauge(name, help, &[]);
@@ -242,7 +241,7 @@ pub fn set_process(registry: &Registry) {
     let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
     let started = started.map(|(start, boot)| boot + start / ticks);
     set("process_start_time_seconds", "When it started, since 1970.", started);
-    // The listed directory itself is open too.
+    // Do not count the descriptor used for the listing.
     let open = fs::read_dir("/proc/self/fd").ok();
     let open = open.map(|open| open.count().saturating_sub(1) as f64);
     set("process_open_fds", "File descriptors that are open.", open);
@@ -262,7 +261,7 @@ struct Stat {
 }
 
 fn parse_stat(text: &str) -> Option<Stat> {
-    // The name is in parentheses and may contain anything. The state after it is the third field.
+    // The name is in parentheses and may contain anything. The state follows it, as field 3.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
@@ -275,7 +274,7 @@ fn parse_stat(text: &str) -> Option<Stat> {
     })
 }
 
-/// When the machine started, in seconds since 1970.
+/// The boot time, as a Unix timestamp.
 fn boot_time() -> Option<f64> {
     let text = fs::read_to_string("/proc/stat").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("btime "))?;

@@ -1,6 +1,5 @@
-//! Counts the calls of gRPC services: each one when it begins, and by its status code when it ends.
-//! If the client disconnects, the code is `Canceled`. A call that is traced has its span for the same
-//! time.
+//! Counts gRPC calls when they start, and by status code when they end. If the client disconnects,
+//! the code is `Canceled`. A traced call's span covers the same time.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -60,7 +59,7 @@ where
     }
 }
 
-/// The future of a response.
+/// The response future of a counted call.
 pub struct CountedFuture<F> {
     inner: F,
     call: Option<Call>,
@@ -87,7 +86,7 @@ where
     }
 }
 
-/// The body of a response. The trailers have the status code.
+/// The response body of a counted call. The trailers carry the status code.
 pub struct CountedBody<B> {
     inner: B,
     call: Option<Call>,
@@ -158,7 +157,7 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(&GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The packages with services for clients.
+/// The packages with client-facing services.
 const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "balsa.monitor.v1"];
 
 /// The methods whose durations are always measured.
@@ -187,12 +186,12 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// The gRPC methods for clients, by the path of their requests.
+/// The client-facing gRPC methods, by request path.
 pub struct Methods {
     by_path: HashMap<String, Arc<Method>>,
-    /// How long ranges took.
+    /// The latency of ranges.
     pub reads: Arc<Durations>,
-    /// How long puts, deletions and transactions took.
+    /// The latency of puts, deletes and transactions.
     pub writes: Arc<Durations>,
 }
 
@@ -205,8 +204,7 @@ pub struct Method {
 }
 
 impl Methods {
-    /// Creates the counters for all methods. With `extensive` there is a histogram of latencies
-    /// for each method in the metrics too.
+    /// Creates the counters for all methods. `extensive` adds a latency histogram per method.
     pub fn new(registry: &Registry, extensive: bool) -> Methods {
         let files = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET)
             .expect("the descriptors were encoded when this was built");
@@ -280,7 +278,7 @@ impl Method {
         Method { started, handled, took: extensive.then(took), durations: None }
     }
 
-    /// Counts the beginning of a call.
+    /// Counts the start of a call.
     pub fn count_started(&self) {
         self.started.increment(1);
     }

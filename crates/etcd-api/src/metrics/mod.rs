@@ -1,6 +1,5 @@
-//! The metrics of a node, in the format of Prometheus. They have etcd's names, so that etcd's
-//! dashboards and alerts work. Each node has its own metrics, since a process may run several
-//! nodes.
+//! A node's Prometheus metrics. They use etcd's names, so that etcd's dashboards and alerts work.
+//! Each node has its own registry, since a process may run several nodes.
 
 mod gauges;
 mod grpc;
@@ -45,24 +44,24 @@ impl ClientBytes {
     }
 }
 
-/// A histogram of durations that can be read at any time, with an error of an eighth at most.
+/// A latency histogram that can be read at any time, with a relative error of at most 12.5 %.
 #[derive(Debug)]
 pub struct Durations(AtomicHistogram);
 
 impl Durations {
     /// An empty histogram.
     pub fn new() -> Durations {
-        // Eight buckets between a power of two and the next one, up to 2^40 µs, which is 12 days.
+        // Eight buckets per power of two, up to 2^40 µs (12 days).
         Durations(AtomicHistogram::new(3, 40).expect("the parameters are valid"))
     }
 
-    /// Counts a duration.
+    /// Records a duration.
     pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.0.increment(micros.min((1 << 40) - 1)).expect("the value is in the range");
     }
 
-    /// The longest duration of each bucket that has any, in microseconds, and their number.
+    /// The upper bound, in microseconds, and the count of each non-empty bucket.
     pub fn read(&self) -> Vec<(u64, u64)> {
         let buckets = self.0.load();
         let filled = buckets.iter().filter(|bucket| bucket.count() > 0);
@@ -70,18 +69,17 @@ impl Durations {
     }
 }
 
-/// The metrics of one node. Pass them to [`Builder::observer`](raft_replica::Builder::observer)
-/// and to the [`Server`](super::Server).
+/// The metrics of one node. Pass them to [`Builder::observer`](raft_replica::Builder::observer) and
+/// to the [`Server`](crate::Server).
 pub struct Metrics {
     registry: Registry,
     methods: Methods,
     /// All alarms that were ever raised.
     known_alarms: Mutex<BTreeSet<Alarm>>,
     open_requests: Arc<OpenRequests>,
-    /// How long the runs of each worker took.
+    /// The duration of each worker's runs.
     runs: [Histogram; Worker::ALL.len()],
-    /// The same for the log worker and the apply worker alone, with the names that etcd has for a
-    /// sync and a commit.
+    /// The runs of the log and apply workers again, under etcd's names for fsync and commit.
     log_runs: Histogram,
     log_syncs: Durations,
     apply_runs: Histogram,
@@ -104,14 +102,13 @@ pub struct Metrics {
     disk_failures: Counter,
     leader: Mutex<Option<NodeId>>,
     created: Instant,
-    /// The certificates of each port that has any.
+    /// The certificates of each port that uses TLS.
     tls: Vec<(&'static str, Tls)>,
     traces: Option<Arc<Traces>>,
 }
 
 impl Metrics {
-    /// Creates the metrics. With `extensive` there is a histogram of latencies for each gRPC
-    /// method.
+    /// Creates the metrics. `extensive` adds a latency histogram per gRPC method.
     pub fn new(extensive: bool) -> Metrics {
         let registry = Registry::new();
         gauges::set_versions(&registry);
@@ -203,18 +200,18 @@ impl Metrics {
         }
     }
 
-    /// Adds metrics about the certificates of a port: `client` or `peer`.
+    /// Adds the TLS metrics of a port: `client` or `peer`.
     pub fn with_tls(mut self, port: &'static str, tls: Option<&Tls>) -> Metrics {
         self.tls.extend(tls.map(|tls| (port, tls.clone())));
         self
     }
 
-    /// Traces the calls of the server and the steps of the node that get these metrics.
+    /// Enables tracing for the server and the node that use these metrics.
     pub fn with_traces(self, traces: Option<Arc<Traces>>) -> Metrics {
         Metrics { traces, ..self }
     }
 
-    /// All metrics as text, with the current status of the node.
+    /// Renders all metrics in the Prometheus text format, with the node's current status.
     pub fn render(&self, client: &Client) -> String {
         let broken = client.peer_connections_broken();
         gauges::set_peer_counters(&self.registry, &client.peer_counts(), broken);
@@ -237,8 +234,8 @@ impl Metrics {
         self.render_status(&client.status())
     }
 
-    /// Aggregates recorded values, so that they do not use more and more memory if nobody reads the
-    /// metrics. To be called every few seconds.
+    /// Aggregates recorded values, so that memory does not grow while nobody scrapes the metrics.
+    /// Call it every few seconds.
     pub fn upkeep(&self) {
         self.registry.upkeep();
     }
@@ -248,17 +245,17 @@ impl Metrics {
         &self.methods
     }
 
-    /// The open requests of clients.
+    /// The open client requests.
     pub fn open_requests(&self) -> Arc<OpenRequests> {
         Arc::clone(&self.open_requests)
     }
 
-    /// The traffic with clients.
+    /// The client traffic counters.
     pub fn client_bytes(&self) -> Arc<ClientBytes> {
         Arc::clone(&self.client_bytes)
     }
 
-    /// How long writing a group of entries to the log took, its sync included.
+    /// The latency of writing a batch of entries to the log, including the fsync.
     pub fn log_syncs(&self) -> &Durations {
         &self.log_syncs
     }
@@ -278,7 +275,7 @@ impl Metrics {
         self.ranges.increment(1);
     }
 
-    /// Counts the grant of a lease.
+    /// Counts a lease grant.
     pub fn count_lease(&self, ttl_seconds: i64) {
         self.lease_ttls.record(ttl_seconds as f64);
     }
@@ -293,7 +290,7 @@ impl Metrics {
         self.failed_logins.increment(1);
     }
 
-    /// Counts lines that are missing in the audit log.
+    /// Counts lines lost from the audit log.
     pub fn count_lost_audit_lines(&self, lines: u64) {
         self.lost_audit_lines.increment(lines);
     }
@@ -363,17 +360,16 @@ impl Observer for Metrics {
     }
 }
 
-/// The upper bounds of the buckets for durations, in seconds: from a millisecond to eight seconds,
-/// doubling.
+/// The bucket bounds for durations, in seconds: doubling from 1 ms to 8 s.
 const SECONDS: [f64; 14] = [
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
     8.192,
 ];
 
-/// The histogram of the TTLs of leases.
+/// The name of the lease TTL histogram.
 const LEASE_TTLS: &str = "etcd_debugging_lease_ttl_total";
 
-/// The number of its buckets, as in etcd: up to one second, and up to each power of two after that.
+/// Its number of buckets, as in etcd: powers of two, starting at one second.
 const LEASE_TTL_BUCKETS: i32 = 24;
 
 const METADATA: Metadata<'static> = Metadata::new("balsa", Level::INFO, None);
@@ -408,7 +404,7 @@ impl Registry {
     ) -> Counter {
         self.recorder.describe_counter(name.into(), None, help.into());
         let counter = self.recorder.register_counter(&key(name, labels), &METADATA);
-        // So the counter is rendered before anything is counted.
+        // Render the counter even before anything is counted.
         counter.increment(0);
         counter
     }
@@ -424,7 +420,7 @@ impl Registry {
         self.recorder.register_gauge(&key(name, labels), &METADATA)
     }
 
-    /// A histogram of durations with these labels; its name ends in `_seconds`.
+    /// A duration histogram with these labels. The name must end in `_seconds`.
     pub fn seconds(
         &self,
         name: &'static str,

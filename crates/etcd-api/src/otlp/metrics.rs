@@ -1,7 +1,7 @@
-//! Sends the metrics to a collector.
+//! Pushes the metrics to a collector.
 //!
 //! They are converted from the text of `/metrics`, so both have the same names, labels and values.
-//! A counter becomes a cumulative sum; gauges and histograms stay what they are.
+//! A counter becomes a cumulative sum; gauges and histograms keep their type.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -24,7 +24,7 @@ use super::{Collector, EXPORT_TIMEOUT, FailureLog};
 use crate::Metrics;
 use kv_service::Client;
 
-/// Sends all metrics at each interval, for ever.
+/// Pushes all metrics every `interval`. Never returns.
 pub async fn push_metrics(
     collector: Collector,
     interval: Duration,
@@ -62,8 +62,8 @@ pub async fn push_metrics(
     }
 }
 
-/// Converts the text of [`Metrics::render`]. The counts began at `start`, and were read at `now`,
-/// in nanoseconds since 1970.
+/// Converts the output of [`Metrics::render`]. Counting began at `start` and was read at `now`,
+/// both in nanoseconds since the Unix epoch.
 fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
     let (mut metrics, mut helps) = (Vec::<Metric>::new(), BTreeMap::new());
@@ -109,7 +109,7 @@ impl Sample<'_> {
         let (series, value) = line.rsplit_once(' ')?;
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
         let (mut attributes, mut bound) = (Vec::new(), None);
-        // No label of a node has a quote in its value.
+        // None of our label values contains a quote.
         for label in labels.trim_end_matches("\"}").split("\",") {
             match label.split_once("=\"") {
                 Some(("le", value)) => bound = Some(value.parse().ok()?),
@@ -144,7 +144,7 @@ impl Sample<'_> {
                 }
                 let point = data_points.last_mut().expect("there is one now");
                 if let Some(bound) = bound {
-                    // A bucket of Prometheus includes those before it, one of OTLP does not.
+                    // Prometheus buckets are cumulative, OTLP buckets are not.
                     point.bucket_counts.push((value as u64).saturating_sub(point.count));
                     point.count = value as u64;
                     point.explicit_bounds.extend(bound.is_finite().then_some(bound));

@@ -1,4 +1,4 @@
-//! Traces and metrics for an OpenTelemetry collector, by OTLP over gRPC.
+//! Exports traces and metrics to an OpenTelemetry collector, using OTLP over gRPC.
 //!
 //! ```text
 //!   a client's call, with `traceparent` ─▶ Traces ◀─ spans of the replica
@@ -6,8 +6,8 @@
 //!   Metrics ── read on a timer ────────────────────────────────────▶ the collector
 //! ```
 //!
-//! Nothing waits for the collector. If it is slow or gone, spans and metrics are lost, and that is
-//! logged.
+//! Nothing blocks on the collector. If it is slow or down, spans and metrics are dropped, and the
+//! loss is logged.
 
 mod metrics;
 mod traces;
@@ -27,19 +27,18 @@ pub(super) use metrics::push_metrics;
 pub(super) use traces::CallSpan;
 pub use traces::Traces;
 
-/// How long the collector may take to accept a connection, or to answer.
+/// How long the collector may take to accept a connection, or to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an export may take as a whole, with its retries. [`TIMEOUT`] covers only the headers of
-/// an answer.
+/// The timeout for a whole export, including retries. [`TIMEOUT`] only covers the response headers.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A connection with open exports is pinged after this time without data, and closed if that has no
-/// answer either.
+/// A connection with exports in flight is pinged after this idle time, and closed if the ping is
+/// not acknowledged.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A collector, and the names under which it gets the data of this member.
+/// A collector, and how this member identifies itself to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
-    /// Where it receives OTLP over gRPC.
+    /// The collector's OTLP/gRPC endpoint.
     pub address: CollectorAddress,
     /// The attribute `service.name`, the same for all members.
     pub service: String,
@@ -48,14 +47,14 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// A connection that is made when it is first used, and again when it breaks.
+    /// A channel that connects lazily, and reconnects after failures.
     fn connect(&self) -> Channel {
         let endpoint = Endpoint::from(self.address.0.clone());
         let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
         endpoint.connect_timeout(TIMEOUT).timeout(TIMEOUT).connect_lazy()
     }
 
-    /// The attributes of this member, with those in the variable `OTEL_RESOURCE_ATTRIBUTES`.
+    /// This member's attributes, plus those in `OTEL_RESOURCE_ATTRIBUTES`.
     fn resource(&self) -> Resource {
         Resource::builder()
             .with_service_name(self.service.clone())
@@ -83,7 +82,7 @@ impl FromStr for CollectorAddress {
     }
 }
 
-/// Logs when exports begin to fail, and when they work again.
+/// Logs when exports start to fail, and when they recover.
 #[derive(Debug)]
 struct FailureLog {
     /// `traces` or `metrics`.
@@ -97,7 +96,7 @@ impl FailureLog {
         FailureLog { what, address: collector.address.0.clone(), is_failing: false.into() }
     }
 
-    /// Records the error of an export, or that it had none.
+    /// Records the outcome of an export.
     fn record(&self, error: Option<String>) {
         let FailureLog { what, address, is_failing } = self;
         match (is_failing.swap(error.is_some(), Ordering::Relaxed), error) {

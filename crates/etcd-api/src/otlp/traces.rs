@@ -1,8 +1,8 @@
-//! The spans of clients' calls.
+//! Tracing of client calls.
 //!
-//! A call that is sampled has one span with the name of its method, as in etcd. All other spans are
-//! its children: `admission` until the first request to the replica, the [steps in the
-//! replicas](Span) of all members, and `answer` after the last request.
+//! As in etcd, a sampled call has one span named after its method. All other spans are its
+//! children: `admission` until the first request to the replica, the [steps in the replicas](Span)
+//! of all members, and `answer` after the last request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,11 +31,11 @@ use tonic::Code;
 use super::{Collector, EXPORT_TIMEOUT, FailureLog};
 use raft_replica::{Span, Trace};
 
-/// How many spans may wait for the collector. Further ones are dropped.
+/// How many spans may be queued for the collector. Further spans are dropped.
 const QUEUE_SPANS: usize = 16_384;
-/// How long spans are collected before they are sent.
+/// How long spans are batched before they are sent.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a stop waits until the last spans are sent.
+/// How long shutdown waits for the last spans to be sent.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Samples calls, and sends their spans to a collector. Pass it to
@@ -50,12 +50,13 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// A call with a `traceparent` header is sampled if the header says so. Of the others,
-    /// `per_million` are sampled. The connection to the collector runs on the current tokio runtime.
+    /// A call with a `traceparent` header follows that header's sampling decision. Of the others,
+    /// `per_million` are sampled. The connection to the collector runs on the current tokio
+    /// runtime.
     ///
     /// # Errors
     ///
-    /// If a variable `OTEL_EXPORTER_OTLP_…` is invalid.
+    /// If an `OTEL_EXPORTER_OTLP_…` environment variable is invalid.
     ///
     /// # Panics
     ///
@@ -85,7 +86,7 @@ impl Traces {
         Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
     }
 
-    /// Sends the spans that wait, for a second at most. Later spans are dropped.
+    /// Flushes queued spans, for up to a second. Later spans are dropped.
     pub async fn shutdown(&self) {
         let provider = self.provider.clone();
         let shutdown = move || provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
@@ -94,12 +95,12 @@ impl Traces {
         }
     }
 
-    /// How many spans have ended, and how many of them the collector has taken.
+    /// How many spans have ended, and how many of them the collector has accepted.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.ended.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
     }
 
-    /// Begins the span of a call to this path, if the call is sampled.
+    /// Starts the span of a call to `path`, if the call is sampled.
     pub(crate) fn start_call(
         self: &Arc<Self>,
         path: &str,
@@ -176,7 +177,7 @@ impl CallSpan {
             self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
         }
         self.span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
-        // By OpenTelemetry's conventions, only these codes are errors of the server.
+        // By OpenTelemetry's conventions, only these codes are server errors.
         if let Code::Unknown
         | Code::DeadlineExceeded
         | Code::Unimplemented
@@ -195,8 +196,8 @@ impl CallSpan {
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
-    /// A `tracestate` may have 512 bytes (W3C Trace Context, 3.3.1.5). A longer one would be kept
-    /// with each span in the queue.
+    /// Ignores values over 512 bytes, the limit for `tracestate` (W3C Trace Context, 3.3.1.5). A
+    /// longer one would be stored with every queued span.
     fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).filter(|value| value.len() <= 512)?.to_str().ok()
     }
@@ -206,11 +207,11 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// The library's exporter, with a time limit, a count and a log of failures.
+/// Wraps the library's exporter with a timeout, a counter and failure logging.
 #[derive(Debug)]
 struct Exporter {
     otlp: opentelemetry_otlp::SpanExporter,
-    /// Runs the timer. Exports run on a thread of the library, which has no timers.
+    /// Runs the timer. Exports run on the library's thread, which has no timers.
     runtime: Handle,
     sent: Arc<AtomicU64>,
     failures: FailureLog,

@@ -41,8 +41,8 @@ impl AuthService {
         Ok(self.header())
     }
 
-    /// The hash of a new password. Instead of the password, a client may give the hash in base64.
-    /// With neither, the hash is empty, and no password matches it.
+    /// Hashes a new password. A client may send the hash in base64 instead. With neither, the hash
+    /// is empty and matches no password.
     async fn hash(&self, password: &str, hash: &str) -> Result<Bytes, Error> {
         match password {
             "" => Ok(BASE64_STANDARD.decode(hash).map_err(|_| AuthError::NoPassword)?.into()),
@@ -103,7 +103,7 @@ impl Auth for AuthService {
             request.get_ref().clone();
         let password_hash = match options {
             Some(options) if options.no_password => None,
-            // As in etcd, a new user may have the empty password.
+            // As in etcd, a new user may have an empty password.
             _ if hashed_password.is_empty() => {
                 Some(self.context.client.hash_password(&password).await.map_err(status::of_error)?)
             }

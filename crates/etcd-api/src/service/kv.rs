@@ -12,8 +12,8 @@ use kv_service::Consistency;
 
 /// Reads and writes keys.
 ///
-/// In each method, `unread` counts the bytes of the answers that the client has not read yet. If
-/// there are too many, its requests are rejected.
+/// In each method, `unread` counts the response bytes that the client has not read yet. Too many
+/// cause its requests to be rejected.
 pub struct KvService {
     context: Context,
 }

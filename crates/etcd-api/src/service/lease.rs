@@ -16,20 +16,19 @@ use super::{Context, OnLearner};
 use crate::admission::{Overloaded, RenewalStreams, UnreadBytes};
 use crate::status;
 
-/// How many streams of renewals may be open, on all connections.
+/// The maximum number of keep-alive streams across all connections.
 const MAX_STREAMS: usize = 50_000;
 
-/// How many renewals of one stream may be in progress. The next request is read when one of them is
-/// answered.
+/// How many renewals one stream may have in flight. The next request is read when one completes.
 const MAX_RENEWALS: usize = 64;
 
-/// The TTL of a lease that does not exist, in the answer to a question about it.
+/// The TTL that `LeaseTimeToLive` reports for a lease that does not exist.
 const NO_LEASE: i64 = -1;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseService {
     context: Context,
-    /// Limits the streams of renewals. They stay open, so they do not count as requests.
+    /// Limits the keep-alive streams. They stay open, so they do not count as requests.
     streams: Arc<Semaphore>,
 }
 
@@ -39,7 +38,7 @@ impl LeaseService {
     }
 }
 
-/// The result of a renewal in progress.
+/// A renewal in flight.
 type Renewal = AbortOnDropHandle<Result<wire::LeaseKeepAliveResponse, Status>>;
 
 #[tonic::async_trait]
@@ -97,8 +96,6 @@ impl Lease for LeaseService {
         request: Request<wire::LeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        // Counts the bytes of the answers that the client has not read yet. If there are too many,
-        // its requests are rejected.
         let unread = UnreadBytes::of(request.extensions());
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let client = &context.client;
@@ -107,7 +104,7 @@ impl Lease for LeaseService {
         if let Some((time, _)) = found
             && keys
         {
-            // The time comes from the leader, but the keys from this node, which may be behind.
+            // The TTL comes from the leader, but the keys come from this node, which may lag.
             client.ready().await.map_err(status::of_error)?;
             permit = Some(context.read_permit(&unread).await?);
             let (read, returned_permit) =
@@ -153,8 +150,7 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Renews a lease for each request of a stream, several at a time, and answers in the order of the
-/// requests.
+/// Renews a lease for each request on a stream, several at a time, and responds in request order.
 async fn serve_renewals(
     context: Context,
     mut requests: Streaming<wire::LeaseKeepAliveRequest>,
@@ -182,7 +178,7 @@ async fn serve_renewals(
                 }
             }
             answer = first(&mut renewals) => answer,
-            // The client is gone.
+            // The client has disconnected.
             () = answers.closed() => return,
         };
         let is_last = answer.is_err();

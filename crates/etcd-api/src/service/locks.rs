@@ -19,11 +19,10 @@ use kv_statemachine::DeleteRangeRequest;
 use kv_statemachine::GrantLeaseRequest;
 use kv_statemachine::KeyRange;
 
-/// The TTL of a lease that is granted because the client named none, in seconds. As in etcd, nobody
-/// renews it.
+/// The TTL of the lease granted to a client that supplies none. As in etcd, it is never renewed.
 const TTL_SECONDS: i64 = 60;
 
-/// Locks and elections for clients that cannot make them from transactions and watches.
+/// Locks and elections for clients that cannot build them from transactions and watches.
 #[derive(Clone)]
 pub struct LockService {
     context: Context,
@@ -35,7 +34,7 @@ impl LockService {
     }
 }
 
-/// The lease that a client has named, or a new one.
+/// The client's lease, or a new one.
 async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
     if lease != 0 {
         return Ok(lease);
@@ -77,7 +76,7 @@ impl Lock for LockService {
     }
 }
 
-/// The key of the leadership that a client names, with the lease of that key.
+/// Extracts the lock key and its lease from a client's leader key.
 fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, i64), Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
     let wire::LeaderKey { key, rev, lease, .. } = leader;

@@ -31,7 +31,7 @@ impl MaintenanceService {
         MaintenanceService { context }
     }
 
-    /// Executes an alarm request, and returns the alarms that it is about.
+    /// Executes an alarm request, and returns the alarms it lists or changes.
     async fn answer_alarm(
         &self,
         client: &Client,
@@ -63,7 +63,7 @@ impl MaintenanceService {
         Ok(has_effect.then_some(alarm).into_iter().collect())
     }
 
-    /// The answer to a method that is not implemented yet.
+    /// The response for a method that is not implemented yet.
     fn not_served<T, R>(&self, request: &Request<T>, method: &str) -> Result<Response<R>, Status> {
         self.context.admit(request, OnLearner::Reject)?;
         Err(status::not_served(&format!("etcdserverpb.Maintenance/{method}")))

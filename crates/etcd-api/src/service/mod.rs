@@ -43,26 +43,26 @@ pub use maintenance::MaintenanceService;
 pub use monitor::MonitorService;
 pub use watch::WatchService;
 
-/// The metadata with which a client asks for an error while there is no leader.
+/// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
 
-/// How many large reads run at a time. More would only wait for the threads that read.
+/// How many large reads run concurrently. More would only wait for the reader threads.
 ///
-/// A linearizable read acquires its permit only after the leader has answered. Otherwise, without a
-/// leader, waiting reads would hold all permits, and serializable reads would stop too.
+/// A linearizable read acquires its permit only after the leader has responded. Otherwise, without
+/// a leader, waiting reads would hold all permits and block serializable reads too.
 const LARGE_READS: usize = 8;
 
-/// How many writes that also read much run at a time.
+/// How many writes with large reads run concurrently.
 const LARGE_TXNS: usize = 8;
 
 /// What all services share.
 #[derive(Clone)]
 pub struct Context {
-    /// The client of the node. It is anonymous, unless this is from [`Context::admit`].
+    /// The node's client. It is anonymous unless this context comes from [`Context::admit`].
     pub client: Client,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
-    /// The intended size of one message of a stream, in bytes.
+    /// The target size of one streamed message, in bytes.
     pub chunk_bytes: usize,
     /// The maximum size of a message, in bytes.
     pub message_bytes: usize,
@@ -79,15 +79,15 @@ pub struct Context {
     stop: CancellationToken,
 }
 
-/// Ready when a long stream must end, with the reason.
+/// Resolves, with the reason, when a long-lived stream must end.
 pub type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// What a learner does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnLearner {
-    /// It serves the request.
+    /// Serve the request.
     Serve,
-    /// It rejects the request.
+    /// Reject the request.
     Reject,
 }
 
@@ -135,9 +135,10 @@ impl Context {
         })
     }
 
-    /// Waits until a long stream must end, and returns the status for its client: the server stops,
-    /// or the client requires a leader and there has been none for three election timeouts. The
-    /// status is an error in any case: after an orderly end, some clients do not connect again.
+    /// Waits until a long-lived stream must end, and returns the status for its client. That
+    /// happens when the server stops, or when the client requires a leader and there has been none
+    /// for three election timeouts. The status is always an error: some clients do not reconnect
+    /// after a clean end.
     pub fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let (stop, leadership) = (self.stop.clone(), self.leadership.clone());
         let timeout = requires_leader(metadata).then_some(3 * self.client.election_timeout());
@@ -149,16 +150,14 @@ impl Context {
         })
     }
 
-    /// Waits for a permit for a large read. The read must keep it until its answer is counted among
-    /// those that the client has not read yet ([`UnreadBytes`]). So the data that is read for
-    /// clients who do not read their answers is limited, however many requests they send at the
-    /// same time.
+    /// Waits for a permit for a large read. The read must hold it until its response is counted in
+    /// [`UnreadBytes`]. This bounds the data read for clients that do not read their responses,
+    /// however many requests they send concurrently.
     pub async fn read_permit(&self, unread: &UnreadBytes) -> Result<OwnedSemaphorePermit, Status> {
         self.acquire(&self.read_permits, unread).await
     }
 
-    /// As [`Context::read_permit`], for a deletion or a transaction. It needs none if it reads
-    /// little.
+    /// Like [`Context::read_permit`], for a delete or a transaction. Small reads need no permit.
     pub async fn txn_permit(
         &self,
         unread: &UnreadBytes,
@@ -207,8 +206,8 @@ impl Context {
         convert::header(Header { term, ..self.identity }, revision)
     }
 
-    /// The gRPC status for a failed write. Also counts the write as a failed proposal, except if it
-    /// was certainly not proposed, or was executed.
+    /// The gRPC status for a failed write. Also counts a failed proposal, unless the write was
+    /// executed or was certainly never proposed.
     pub fn write_error(&self, error: &Error) -> Status {
         match error {
             Error::Request(_)
@@ -221,10 +220,10 @@ impl Context {
     }
 }
 
-/// Waits until there has been no leader for some time; forever without a timeout.
+/// Waits until there has been no leader for `timeout`, or forever if that is `None`.
 async fn leader_missing(mut leadership: Receiver<Leadership>, timeout: Option<Duration>) {
     let Some(timeout) = timeout else { return std::future::pending().await };
-    // An error means that the node has ended. The services notice that by themselves.
+    // An error means that the node has stopped. The services detect that themselves.
     while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
         let back = leadership.wait_for(|now| now.leader.is_some());
         if tokio::time::timeout(timeout, back).await.is_err() {

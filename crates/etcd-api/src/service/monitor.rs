@@ -1,11 +1,11 @@
-//! The service `balsa.monitor.v1.Monitor`: what all members do at the moment, for `kvctl top`.
+//! The service `balsa.monitor.v1.Monitor`: the live status of all members, for `kvctl top`.
 //!
 //! ```text
 //!   client ─ Members ─▶ this member ══ Status, on the connections for Raft ══▶ the others
 //!          ─ Prefixes ─▶ this member: reads its own state, once for all clients
 //! ```
 //!
-//! Nothing is computed while no client asks, except for the counts that the metrics have anyway.
+//! Nothing is computed unless a client asks, apart from the counters that the metrics keep anyway.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,36 +32,36 @@ use kv_service::NodeStatus;
 use kv_statemachine::Alarm;
 use raft_net::MemberStatus;
 
-/// How long another member may take to answer.
+/// How long another member may take to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The newest writes are counted once in this time at most.
+/// How long the summary of recent writes is cached.
 const WRITES_AGE: Duration = Duration::from_millis(500);
 
-/// The space is counted again after this time at the earliest, and after [`SPACE_PAUSE`] times as
-/// long as it took.
+/// Space usage is cached for at least this long, and for at least [`SPACE_AGE_FACTOR`] times as
+/// long as counting it took.
 const SPACE_AGE: Duration = Duration::from_secs(10);
 const SPACE_PAUSE: u32 = 20;
 
-/// How long a request waits while the space is counted again.
+/// How long a request waits for a recount.
 const SPACE_WAIT: Duration = Duration::from_millis(500);
 
-/// How many prefixes a list has at most.
+/// The maximum number of prefixes in a list.
 const MAX_PREFIXES: usize = 100;
-/// A prefix with less than one part of this many is left out.
+/// Prefixes with less than 1/`PARTS` of the total are omitted.
 const PARTS: u64 = 1000;
 
-/// Shows what a cluster does.
+/// Reports what a cluster is doing.
 pub struct MonitorService {
     context: Context,
     writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
-    /// The last result. It remains while the space is counted again.
+    /// The last result, which is still served during a recount.
     space: watch::Sender<Option<Arc<Space>>>,
-    /// Locked while the space is counted.
+    /// Locked during a recount.
     counting: Arc<Mutex<()>>,
 }
 
-/// The space by prefix.
+/// Space usage by prefix.
 struct Space {
     summary: PrefixSummary,
     counted: Instant,
@@ -111,7 +111,7 @@ impl MonitorService {
         wire::MemberStatus::decode(status).map_err(|error| format!("invalid answer: {error}"))
     }
 
-    /// The newest writes. Requests that come at the same time wait for one result.
+    /// The recent writes. Concurrent requests share one result.
     async fn recent_writes(&self) -> Result<Arc<RecentWrites>, Error> {
         let mut last = self.writes.lock().await;
         if let Some((counted, writes)) = &*last
@@ -127,7 +127,7 @@ impl MonitorService {
         Ok(writes)
     }
 
-    /// The space of the keys, as it was counted last. Begins to count it again if that is long ago.
+    /// The last counted space usage. Starts a recount if it is stale.
     async fn space(&self) -> Option<Arc<Space>> {
         let mut result = self.space.subscribe();
         let is_recent = result
@@ -145,15 +145,15 @@ impl MonitorService {
             });
         }
         if !is_recent {
-            // An error means that it takes longer. A later request gets the result.
+            // On a timeout, a later request gets the result.
             let _ = timeout(SPACE_WAIT, result.changed()).await;
         }
         result.borrow().clone()
     }
 }
 
-/// Reads all keys in pieces. It pauses after each piece for as long as that took, and holds no view
-/// meanwhile.
+/// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
+/// holding a view.
 async fn count_space(client: &Client) -> Result<Space, Error> {
     let began = Instant::now();
     let (mut counter, mut next) = (PrefixCounter::default(), Some(Bytes::new()));

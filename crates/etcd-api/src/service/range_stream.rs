@@ -1,14 +1,13 @@
-//! Answers a range in several messages (chunks), if it would be too large for one message or for
-//! memory.
+//! Streams a range in chunks, for results too large for one message or for memory.
 //!
-//! All chunks are of the same revision. The first chunk is small, so that it arrives soon. Later
-//! ones grow up to the size limit of a request. The last one has the header, the count and whether
-//! there are more keys, since these are known only then.
+//! All chunks are read at the same revision. The first is small, so that it arrives quickly. Later
+//! ones grow up to the request size limit. The last one carries the header, the count and `more`,
+//! which are only known by then.
 //!
-//! Of the sort orders, only `ASCEND` by key and `NONE` are accepted. With `NONE`, a request may
-//! still name another field than the key as its sort target. The keys are then sorted by that
-//! field, ascending, and come in one chunk, because the first one is known only when all are read.
-//! (etcd sorts each chunk by itself, so it leaves out keys.)
+//! The only accepted sort orders are `ASCEND` by key and `NONE`. With `NONE`, a request may still
+//! name a sort target other than the key. The keys are then sorted by that field, ascending, and
+//! sent in one chunk, because the first is only known after reading all of them. (etcd sorts each
+//! chunk separately, and so omits keys.)
 
 use std::sync::Arc;
 
@@ -28,16 +27,16 @@ use kv_service::Consistency;
 
 /// The number of keys in the first chunk.
 const FIRST_KEYS: i64 = 10;
-/// How many chunks may wait for a slow client. Then reading pauses.
+/// How many chunks may be queued for a slow client before reading pauses.
 const QUEUE_LENGTH: usize = 2;
 
 /// The chunks of one answer.
 pub type Chunks = BoxStream<wire::RangeStreamResponse>;
 
-/// A chunk in the queue. It counts as unread until it is taken out.
+/// A queued chunk. It counts as unread until it is dequeued.
 type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadResponse>);
 
-/// Answers a range in chunks.
+/// Streams a range in chunks.
 pub fn answer(
     context: Context,
     request: wire::RangeRequest,
@@ -51,7 +50,7 @@ pub fn answer(
     check(&request)?;
     let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
     tokio::spawn(async move {
-        // This also ends when the client is gone.
+        // Also stop when the client disconnects.
         tokio::select! {
             () = send_chunks(&context, request, consistency, &unread, &sender) => {}
             () = sender.closed() => {}
@@ -60,7 +59,7 @@ pub fn answer(
     Ok(Box::pin(ReceiverStream::new(receiver).map(|(chunk, _counted): QueuedChunk| chunk)))
 }
 
-/// Rejects other sort orders than ascending by key, and filters by revision. The order `NONE` is
+/// Rejects revision filters, and sort orders other than ascending by key. The order `NONE` is
 /// accepted with any sort target.
 fn check(request: &RangeRequest) -> Result<(), Status> {
     let is_order_supported = match request.sort_order {
@@ -104,7 +103,7 @@ async fn send_chunks(
     }
 }
 
-/// The progress of an answer in chunks.
+/// The progress of a streamed range.
 struct RangeChunks<'a> {
     context: &'a Context,
     request: RangeRequest,
@@ -172,8 +171,7 @@ impl RangeChunks<'_> {
         Ok((chunk, counted, is_last))
     }
 
-    /// Continues after the last key, with a limit that brings the size of the chunk closer to the
-    /// intended one.
+    /// Continues after the last key, with a limit that brings the chunk size closer to the target.
     fn advance(&mut self, answer: &RangeResponse) {
         let Some(last) = answer.kvs.last() else { return };
         let mut next = last.key.to_vec();
@@ -185,7 +183,7 @@ impl RangeChunks<'_> {
     }
 }
 
-/// Doubles or halves the number of keys if the last chunk was much smaller or larger than intended.
+/// Doubles or halves the limit if the last chunk was much smaller or larger than the target.
 fn next_limit(limit: i64, bytes: usize, intended: usize) -> i64 {
     if bytes < intended / 2 {
         limit.saturating_mul(2)

@@ -24,7 +24,7 @@ use kv_statemachine::auth::AuthError;
 /// The id in answers that are not about a single watcher.
 const NO_WATCHER: i64 = -1;
 
-/// Returns the changes of keys.
+/// Streams changes to keys.
 pub struct WatchService {
     context: Context,
 }
@@ -59,23 +59,23 @@ impl Watch for WatchService {
     }
 }
 
-/// Makes an interval longer, by up to a tenth. So clients that connected at the same time are not
-/// all notified at the same time.
+/// Lengthens an interval by up to 10 %, so that clients that connected together are not all
+/// notified together.
 fn with_jitter(interval: Duration) -> Duration {
     // Without random numbers there is no jitter.
     let part = getrandom::u32().unwrap_or(0);
     interval + interval.mul_f64(f64::from(part) / f64::from(u32::MAX) / 10.0)
 }
 
-/// The answers on one stream. It reads the client's requests while the client reads the answers.
+/// The responses on one stream. Polling it also reads the client's requests.
 struct Answers {
     context: Context,
-    /// `None` when the client sends no more. The watchers continue.
+    /// `None` once the client has closed its side. The watchers continue.
     requests: Option<Streaming<wire::WatchRequest>>,
     watches: NodeWatchStream,
     /// The watchers whose answers may come in fragments.
     fragmented: BTreeSet<i64>,
-    /// When the watchers are notified of the progress.
+    /// The timer for progress notifications.
     progress: Interval,
     /// Answers that are not sent yet.
     answers: VecDeque<wire::WatchResponse>,
@@ -110,7 +110,7 @@ impl Stream for Answers {
                 match update {
                     Ok(StreamItem::Update(update)) => this.answer(update),
                     Ok(StreamItem::Denied { watcher }) => this.deny(watcher),
-                    // After this code, clients log in and continue their watches on a new stream.
+                    // On this code, clients log in again and resume their watches on a new stream.
                     Err(error) if error.auth().is_some() => {
                         return Poll::Ready(Some(Err(Status::unavailable(error.to_string()))));
                     }
@@ -159,7 +159,7 @@ impl Answers {
         let latest = self.context.client.revision();
         let answer = match self.watches.add(id, requests::watch(request)) {
             Ok(id) => {
-                // A client that connects again continues after this revision.
+                // A client that reconnects resumes after this revision.
                 let start = self.watches.watchers.start_revision(id).filter(|_| starts_now);
                 let revision = start.map_or(latest, |start| start - 1);
                 if is_fragmented {
@@ -214,7 +214,7 @@ impl Answers {
     }
 }
 
-/// As in etcd, the reasons about users look like a gRPC status in Go. Clients compare them.
+/// As in etcd, auth errors are formatted like a Go gRPC status. Clients compare the text.
 fn cancel_reason(error: &Error) -> String {
     match error.auth() {
         Some(_) => format!("rpc error: code = {:?} desc = {error}", status::of_error(error).code()),
@@ -222,7 +222,7 @@ fn cancel_reason(error: &Error) -> String {
     }
 }
 
-/// Divides an answer into fragments smaller than `max_bytes`, as far as its events allow that.
+/// Splits a response into fragments smaller than `max_bytes`, as far as its events allow.
 fn fragments(mut answer: wire::WatchResponse, max_bytes: usize) -> Vec<wire::WatchResponse> {
     if answer.encoded_len() < max_bytes {
         return vec![answer];

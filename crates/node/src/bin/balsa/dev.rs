@@ -1,7 +1,7 @@
-//! `balsa dev`: a cluster on this machine, for experiments. Each node is a child process.
+//! `balsa dev`: a local cluster for experiments. Each node is a child process.
 //!
-//! Each child has one end of a pipe as its standard input. When this process stops the children or
-//! is gone, the pipe closes, and they stop.
+//! Each child's standard input is a pipe from this process. When this process stops the children or
+//! dies, the pipe closes and they stop.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
@@ -18,7 +18,7 @@ use crate::EXIT_FAILURE;
 use crate::flags::DevSettings;
 use crate::serve::READY;
 
-/// The pause between two checks of the children.
+/// How often to check the children.
 const POLL: Duration = Duration::from_millis(50);
 /// How long to wait for ports that the children of a killed `balsa dev` still use.
 const PORTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +27,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the children may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why the cluster does not run.
+/// Why the cluster is not running.
 #[derive(Debug, thiserror::Error)]
 enum DevError {
     #[error("{what}: {error}")]
@@ -108,9 +108,9 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
     ended
 }
 
-/// Checks whether the ports are free. After a `balsa dev` was killed, its children take a moment to
-/// stop, so this waits for their ports. If no cluster has run in this directory yet, another program
-/// uses the ports, and this fails immediately.
+/// Checks that the ports are free. The children of a killed `balsa dev` take a moment to stop, so
+/// this waits for their ports. If no cluster has run in this directory yet, another program must be
+/// using the ports, and this fails immediately.
 async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result<(), DevError> {
     let began = Instant::now();
     let ports =
@@ -173,7 +173,7 @@ impl Cluster {
         text
     }
 
-    /// Reports each node that ends, until all have ended.
+    /// Reports each node that exits, until all have exited.
     async fn watch(&mut self) {
         let mut running = self.0.len();
         while running > 0 {
@@ -233,8 +233,8 @@ const CLUSTER_FILE: &str = "cluster";
 ///     n1.log …    their logs
 /// ```
 ///
-/// Nodes keep the addresses that they were founded with. With others they would never find each
-/// other, so other addresses are rejected before anything starts.
+/// Nodes keep the addresses they were bootstrapped with and would never find each other at
+/// different ones, so a change is rejected before anything starts.
 struct Directory {
     /// Whether a cluster has run here before.
     pub is_used: bool,
@@ -243,11 +243,11 @@ struct Directory {
 }
 
 impl Directory {
-    /// Locks the directory. Creates it if it does not exist.
+    /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
     ///
-    /// If a cluster runs there, if it has the data of another cluster, or if the system rejects.
+    /// If a cluster is running there, if it holds another cluster's data, or on an I/O error.
     pub fn lock(settings: &DevSettings) -> Result<Directory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
@@ -290,7 +290,7 @@ fn lock_dir(directory: &Path) -> Result<File, DevError> {
     Ok(file)
 }
 
-/// Rejects addresses that differ from those of the cluster.
+/// Rejects addresses that differ from the existing cluster's.
 fn compare(settings: &DevSettings, found: &str) -> Result<(), DevError> {
     if found == settings.cluster_flags() {
         return Ok(());
@@ -312,11 +312,11 @@ struct Node {
     pub name: String,
     pub client: SocketAddr,
     pub log: PathBuf,
-    /// The command to start it again by hand.
+    /// The command to restart the node by hand.
     pub command: String,
     pub child: Child,
     pub has_ended: bool,
-    /// The offset in its log at which this run begins.
+    /// The log offset at which this run starts.
     log_start: u64,
 }
 
@@ -345,7 +345,7 @@ impl Node {
         Ok(Node { name, client, log, command, child, has_ended: false, log_start })
     }
 
-    /// Its exit status, if it has ended.
+    /// The exit status, if the node has exited.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>, DevError> {
         let status = self.child.try_wait();
         let status = status.map_err(system(format!("{} cannot be looked at", self.name)))?;
@@ -353,20 +353,20 @@ impl Node {
         Ok(status)
     }
 
-    /// Whether it serves clients, according to its log. A request could reach another program at
-    /// its address.
+    /// Whether the node is ready, according to its log. A probe request could reach another program
+    /// at the same address.
     pub fn serves(&self) -> bool {
         self.log_since_start().lines().any(|line| line.contains(READY))
     }
 
-    /// The last lines of its log since it was started.
+    /// The last log lines of this run.
     pub fn last_lines(&self) -> String {
         let log_since_start = self.log_since_start();
         let lines: Vec<&str> = log_since_start.lines().collect();
         lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
     }
 
-    /// The error for a node that has ended.
+    /// The error for a node that has exited.
     pub fn failed(&self, status: ExitStatus) -> DevError {
         DevError::Ended {
             name: self.name.clone(),
@@ -376,7 +376,7 @@ impl Node {
         }
     }
 
-    /// Its log since it was started; empty if it cannot be read.
+    /// The log of this run; empty if it cannot be read.
     fn log_since_start(&self) -> String {
         let read = || -> std::io::Result<Vec<u8>> {
             let mut file = fs::File::open(&self.log)?;

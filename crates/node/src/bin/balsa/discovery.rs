@@ -1,8 +1,8 @@
 //! Finds the other members by DNS or through a discovery service, in place of `--initial-cluster`.
 //!
-//! This is done only for an empty data directory, so a restart needs neither of them. The result is a
-//! list of initial members, and the start goes on as if the flags had named them. Only their URLs count:
-//! each member publishes its own name when the cluster runs.
+//! Discovery only runs on an empty data directory, so a restart depends on neither. It yields a
+//! list of initial members, and startup continues as if the flags had named them. Only their URLs
+//! matter: each member publishes its own name once the cluster is running.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio::net::lookup_host;
 
 use crate::flags::{ClusterState, Discovery, InitialMember, Settings};
 
-/// Why the members were not found.
+/// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -40,12 +40,12 @@ pub enum Error {
     DuplicateUrl(String),
 }
 
-/// Puts the members that discovery finds into the settings, if the node needs them.
+/// Adds the discovered members to the settings, if the node needs them.
 pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
-        // The record may have another name for the advertised address. That is no reason for the
-        // warning that the flag is ignored.
+        // The record may use another name for the advertised address. That should not trigger the
+        // warning about an ignored flag.
         settings.given.remove("initial-advertise-peer-urls");
     }
     if !needs_initial_members(settings)? {
@@ -81,15 +81,15 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
         return Err(Error::DuplicateUrl(url.clone()));
     }
     tracing::info!(own = own.join(","), ?others, "discovery found the members");
-    // These names only tell the others from this member. They are not stored.
+    // These names only distinguish the others from this member. They are not stored.
     let other = |peer_urls: Vec<String>| InitialMember { name: peer_urls.join(","), peer_urls };
     settings.initial_members = others.into_iter().map(other).collect();
     settings.initial_members.push(InitialMember { name: settings.name.clone(), peer_urls: own });
     Ok(())
 }
 
-/// Whether the data directory is empty. A node that may not start with it is rejected here, before it
-/// takes a place among the initial members or waits for them.
+/// Whether the data directory is empty. A node that may not start with an empty one fails here,
+/// before it takes a slot among the initial members or waits for them.
 fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
     let mut builder = Node::builder().data_dir(&settings.data_dir);
     if let Some(directory) = &settings.etcd_data_dir {
@@ -104,10 +104,10 @@ fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
     builder.needs_initial_members()
 }
 
-/// Removes the URL of this member from those of the records, and returns it.
+/// Removes this member's URL from the records' URLs, and returns it.
 ///
-/// The other members take each record for one member. If this one took two for itself, or left out
-/// one that it cannot resolve yet, it would found another cluster than they do.
+/// The other members treat each record as one member. If this member claimed two records, or
+/// omitted one that it cannot resolve yet, it would bootstrap a different cluster.
 async fn take_own(
     urls: &mut Vec<String>,
     name: &str,
@@ -136,7 +136,7 @@ async fn take_own(
     }
 }
 
-/// The addresses that a URL leads to; none if its host is not known.
+/// The addresses that a URL resolves to; none if its host is unknown.
 async fn addresses(url: &str) -> BTreeSet<SocketAddr> {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     lookup_host(host).await.into_iter().flatten().collect()
@@ -146,7 +146,7 @@ async fn addresses(url: &str) -> BTreeSet<SocketAddr> {
 mod tests {
     use super::*;
 
-    /// The URL of this member, and the number of the others.
+    /// This member's URL, and the number of other members.
     async fn own_among(records: &str, advertised: &str) -> Option<(String, usize)> {
         let mut urls = records.split(' ').map(str::to_owned).collect();
         let own = take_own(&mut urls, "n", &[advertised.to_owned()]).await.ok()?;

@@ -1,8 +1,8 @@
 //! Warns about flags that have no effect because the node has data.
 //!
-//! Some flags only describe a new cluster. As in etcd, a node that has data ignores them, and they
-//! often stay in place for years. If one of them differs from the actual value, an operator may
-//! believe to have changed it. So the log has a warning.
+//! Some flags only apply at bootstrap. As in etcd, a node that has data ignores them, and they
+//! often stay in place for years. An operator who edits one may believe that the change took
+//! effect, so a mismatch is logged as a warning.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +77,7 @@ fn find(
         return ignored;
     }
 
-    // The token itself is not stored. But if the same members have other ids, the token was another
-    // one.
+    // The token is not stored, but if the same members have different ids, it must have differed.
     let token = &settings.token;
     let ids = settings.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
     let ids: Vec<_> = ids.collect();

@@ -1,13 +1,13 @@
-//! The log: one line for each event, in the format of etcd, so that tools can read it.
+//! Logging: one line per event, in etcd's format, so that existing tools can parse it.
 //!
 //! ```text
 //! {"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/launch.rs:155","msg":"node
 //! opened","name":"n1"}
 //! ```
 //!
-//! With the variable `BALSA_TRACE=turns`, each run of a worker is logged too, at every log level
-//! (see [`balsa::replica::TRACE_TARGET`]). These are thousands of lines a second on a busy node.
-//! They show where the time of a request goes.
+//! With `BALSA_TRACE=turns`, every worker run is logged too, at any log level (see
+//! [`balsa::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
+//! shows where a request spends its time.
 
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
@@ -26,11 +26,10 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::flags::{LogFormat, Settings};
 
-/// The variable that enables the log of worker runs.
+/// The environment variable that enables logging of worker runs.
 const TRACE: &str = "BALSA_TRACE";
 
-/// The crates of Balsa, which log at the configured level. Other crates log only warnings and
-/// errors.
+/// Balsa's crates, which log at the configured level. Other crates log only warnings and errors.
 const OWN_CRATES: &[&str] = &[
     "balsa",
     "etcd_api",
@@ -52,7 +51,7 @@ pub enum LogError {
     Trace(OsString),
 }
 
-/// Installs the log for the whole process.
+/// Installs the global subscriber.
 ///
 /// # Errors
 ///
@@ -106,7 +105,7 @@ impl Log {
         if OWN_CRATES.contains(&root) {
             self.level
         } else {
-            // `min` is the filter that passes less.
+            // `min` picks the stricter filter.
             self.level.min(LevelFilter::from_level(Level::WARN))
         }
     }
@@ -164,7 +163,7 @@ impl Line {
         text
     }
 
-    /// As text for people.
+    /// As human-readable text.
     pub fn console(&self) -> String {
         let Line { level, time, caller, message, .. } = self;
         let mut text = format!("{time}\t{level}\t{caller}\t{message}");
@@ -235,7 +234,7 @@ fn level_name(level: Level) -> &'static str {
     }
 }
 
-/// The file with its directory, and the line.
+/// Formats a source location as `directory/file:line`.
 fn caller(file: Option<&str>, line: Option<u32>) -> String {
     let file = file.unwrap_or("unknown");
     let parts: Vec<&str> = file.rsplitn(3, '/').take(2).collect();
@@ -277,7 +276,7 @@ impl Outputs {
         outputs.map(Outputs)
     }
 
-    /// Writes a line. Errors are ignored, since a log must not stop the node.
+    /// Writes a line. Errors are ignored, since logging must not stop the node.
     pub fn write(&self, line: &str) {
         for output in &self.0 {
             let _ = output.write(line.as_bytes());

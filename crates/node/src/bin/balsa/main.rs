@@ -21,14 +21,14 @@ use flags::{DevSettings, FlagError, Task};
 use mimalloc::MiMalloc;
 use restore::RestoreSettings;
 
-/// Many threads allocate small objects for requests. The system's allocator took a tenth of a
-/// write's CPU time; this one takes half of that.
+/// Many threads allocate small objects for requests. The system allocator took 10 % of a write's
+/// CPU time; mimalloc takes half of that.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The exit code for an invalid command line.
 const EXIT_USAGE: u8 = 2;
-/// The exit code if the node does not start, or ends by itself.
+/// The exit code if the node fails to start, or stops unexpectedly.
 const EXIT_FAILURE: u8 = 1;
 
 fn main() -> ExitCode {
@@ -101,7 +101,7 @@ fn reject(message: &str, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Aborts the process after any panic, because a broken invariant could damage data.
+/// Aborts the process on any panic, because a broken invariant could corrupt data.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let location = panic.location().map(ToString::to_string).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! `balsa restore`: makes a data directory from a snapshot. The flags are those of `etcdutl snapshot
-//! restore`.
+//! `balsa restore`: creates a data directory from a snapshot. The flags are those of `etcdutl
+//! snapshot restore`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use balsa::{Node, RestoreSource, Restored};
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
 use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args};
 
-/// The flags that a node has too have the same defaults.
+/// Flags shared with a node have the same defaults.
 pub const FLAGS: &[Flag] = &[
     implemented("name", Kind::Text, "default", "the name of this member"),
     implemented("data-dir", Kind::Text, "", "the directory to fill; NAME.balsa if not set"),

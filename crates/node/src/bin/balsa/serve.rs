@@ -26,13 +26,13 @@ use crate::{EXIT_FAILURE, discovery, help, ignored};
 pub const READY: &str = "ready to serve client requests";
 /// The exit code after a disk failure: `EX_IOERR`.
 const EXIT_DISK: u8 = 74;
-/// How long a stop may take. If it takes longer, a disk hangs.
+/// The shutdown timeout. A longer shutdown means that a disk is hanging.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A signal within this time after the first one belongs to the same request.
+/// A signal within this time of the first one is treated as a duplicate.
 const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// The logged reason for a stop at the end of standard input.
 const STDIN_ENDED: &str = "standard input ended";
-/// How many connections may wait to be accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 4096;
 
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub fn run(settings: Settings) -> ExitCode {
     let ended = match runtime {
         Ok(runtime) => {
             let ended = runtime.block_on(serve(settings));
-            // A lookup of a name cannot be cancelled, and must not delay the exit.
+            // A DNS lookup cannot be cancelled, and must not delay the exit.
             runtime.shutdown_background();
             ended
         }
@@ -154,8 +154,8 @@ fn log_build(settings: &Settings) {
     }
 }
 
-/// Waits for the end of the start and stops the node. The process must not exit while one of its
-/// threads opens or closes the state.
+/// Waits for startup to finish, then stops the node. The process must not exit while one of its
+/// threads is opening or closing the state.
 async fn stop_after_start(starting: impl Future<Output = Result<Node, StartError>>) -> ExitCode {
     match starting.await {
         Ok(node) => {
@@ -167,7 +167,7 @@ async fn stop_after_start(starting: impl Future<Output = Result<Node, StartError
     ExitCode::SUCCESS
 }
 
-/// Waits for the end of a stop, until the time limit or a second signal.
+/// Waits for shutdown to finish, unless it times out or a second signal arrives.
 async fn stop_in_time(ending: impl Future<Output = ExitCode>, stop: &mut StopRequests) -> ExitCode {
     tokio::select! {
         code = ending => code,
@@ -301,8 +301,8 @@ fn bind(
     sockets.iter().map(bind).collect()
 }
 
-/// Raises the limit of open files to the maximum that the system allows. The default is often much
-/// lower, for compatibility with old programs.
+/// Raises the soft limit on open files to the hard limit. The default is often much lower, for
+/// compatibility with old programs.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -340,8 +340,8 @@ fn exit_code(ended: &Ending) -> ExitCode {
 struct StopRequests {
     /// The time of the first request.
     first_request: Option<Instant>,
-    /// Whether standard input has ended. Then the parent process is gone or stops the whole
-    /// cluster, so there is no node to transfer the leadership to.
+    /// Whether standard input has closed. Then the parent process has died or is stopping the whole
+    /// cluster, so there is no node to transfer leadership to.
     has_lost_parent: bool,
     interrupt: Signal,
     terminate: Signal,
@@ -380,8 +380,8 @@ impl StopRequests {
         why
     }
 
-    /// Waits for another signal, and returns it. Signals right after the first request belong to
-    /// it, since they are often sent to the process and to its group.
+    /// Waits for another signal, and returns its name. Signals right after the first request are
+    /// ignored, since they are often sent to both the process and its group.
     async fn next_signal(&mut self) -> &'static str {
         loop {
             let why = tokio::select! {

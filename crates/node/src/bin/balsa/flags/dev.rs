@@ -23,9 +23,9 @@ const FLAGS: &[Flag] = &[
 pub struct DevSettings {
     /// The number of nodes: odd, 9 at most.
     pub nodes: u16,
-    /// The first node's port for clients. The next port is for its peers.
+    /// The first node's client port. Its peer port is the next one.
     pub base_port: u16,
-    /// The address that all nodes listen at.
+    /// The address that all nodes listen on.
     pub host: IpAddr,
     /// The directory for the data of all nodes.
     pub data_dir: PathBuf,
@@ -65,17 +65,17 @@ impl DevSettings {
         format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
     }
 
-    /// The flags: name, description, default.
+    /// The name, description and default of each flag.
     pub fn describe() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
         describe(FLAGS)
     }
 
-    /// The port of a node for clients. The first node is 0.
+    /// A node's client port. The first node is 0.
     pub fn client_port(&self, node: u16) -> u16 {
         self.base_port + node * PORT_DISTANCE
     }
 
-    /// The port of a node for peers.
+    /// A node's peer port.
     pub fn peer_port(&self, node: u16) -> u16 {
         self.client_port(node) + 1
     }

@@ -1,4 +1,4 @@
-//! The flags with which a node finds the other members by itself.
+//! The flags for cluster discovery.
 
 use balsa::TlsConfig;
 use balsa::api::DiscoveryService;
@@ -9,7 +9,7 @@ use super::FlagError;
 use super::tls::{cert_files, path};
 use super::values::Values;
 
-/// The flags that say who the members are. Only one of them may be set.
+/// The flags that define the initial members. At most one may be set.
 const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
 
 /// Where a node with an empty data directory finds the other members.
@@ -17,12 +17,12 @@ const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery
 pub enum Discovery {
     /// In the SRV records of a domain.
     Srv(Domain),
-    /// In another cluster, with the settings for its endpoints that use TLS.
+    /// In another cluster, with the TLS settings for its endpoints.
     Service(DiscoveryService, Box<TlsConfig>),
 }
 
 impl Discovery {
-    /// Reads and checks the flags. `None` without discovery. The errors have etcd's texts.
+    /// Reads and validates the flags. `None` without discovery. The error messages are etcd's.
     pub fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
         let is_set = |name| !values.text(name).is_empty();
         let why = if SOURCES.into_iter().filter(|name| is_set(*name)).count() > 1 {

@@ -1,7 +1,7 @@
 //! The configuration file: YAML with the flags' names as keys.
 //!
-//! It is read as in etcd, so that files for etcd work here: a key without a value is ignored, the
-//! last one of duplicate keys counts, and unknown keys are ignored. The last two cause warnings.
+//! It is read as in etcd, so that etcd's files work here: a key without a value is ignored, the
+//! last of duplicate keys wins, and unknown keys are ignored. The last two cases cause warnings.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use super::FlagError;
 use super::table::{FLAGS, Kind, find};
 
-/// The sections for TLS, each with the name of its port.
+/// The TLS sections, each with the name of its port.
 const SECTIONS: [(&str, &str); 2] =
     [("client-transport-security", "client"), ("peer-transport-security", "peer")];
 
@@ -43,7 +43,7 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
             for (inner, value) in last_of_each(keys, warnings) {
                 let flag = match (port, inner.as_str()) {
                     (_, "allowed-cn" | "allowed-hostname") => format!("{port}-cert-{inner}"),
-                    // The addresses of clients are never checked.
+                    // Client addresses are never checked.
                     ("client", "skip-client-san-verification") => continue,
                     ("peer", _) | (_, "crl-file") => format!("{port}-{inner}"),
                     _ => inner.clone(),
@@ -99,11 +99,11 @@ fn add_discovery(
                 continue;
             }
             ("auth", "username") => "user",
-            // This is the token of a login, not that of the cluster.
+            // This is an auth token, not the cluster token.
             ("auth", "token") => "auth-token",
             (_, name) => name,
         };
-        // With a mistyped key, the node could found another cluster.
+        // With a mistyped key, the node could bootstrap a different cluster.
         if !add(&format!("discovery-{name}"), &value, flags)? && value.is_set() {
             return Err(format!("{DISCOVERY_SECTION}: the key {key} is not known"));
         }
@@ -145,7 +145,7 @@ impl Yaml {
         }
     }
 
-    /// Whether it has any effect.
+    /// Whether the value has any effect.
     fn is_set(&self) -> bool {
         match self {
             Yaml::Nothing => false,
@@ -174,7 +174,7 @@ impl Yaml {
     }
 }
 
-/// Converts the words for `true` and `false` of YAML 1.1, which etcd reads.
+/// Converts the booleans of YAML 1.1, which is the version that etcd reads.
 fn switch(text: &str) -> &str {
     match text {
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => "true",

@@ -1,11 +1,11 @@
-//! The flags of the program, from the command line, the environment or a file.
+//! The binary's flags, from the command line, the environment or a file.
 //!
-//! A flag on the command line has priority over the environment (`ETCD_NAME` for `--name`). If
-//! there is a configuration file, only the file counts.
+//! A command-line flag overrides the environment (`ETCD_NAME` for `--name`). A configuration file
+//! replaces both.
 //!
-//! There are three kinds of flags. Some are implemented. Some have no effect and do no harm; these
-//! are accepted with a warning. Some promise a protection that is not implemented; these are
-//! rejected, so that nobody relies on it.
+//! There are three kinds of flags. Some are implemented. Some have no effect but are harmless, and
+//! are accepted with a warning. Some promise a protection that is not implemented, and are rejected
+//! so that nobody relies on it.
 
 mod dev;
 mod discovery;
@@ -25,14 +25,14 @@ pub use discovery::Discovery;
 pub use settings::{ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members};
 pub use values::Values;
 
-/// What the program should do.
+/// What the binary should do.
 #[derive(Debug)]
 pub enum Task {
     /// Print the help.
     Help,
     /// Print the versions.
     Version,
-    /// Run a node. The texts are warnings about its flags, for the log.
+    /// Run a node. The strings are warnings about its flags, for the log.
     Serve(Box<Settings>, Vec<String>),
 }
 
@@ -63,12 +63,12 @@ pub fn read(
     Ok(Task::Serve(Box::new(settings), warnings))
 }
 
-/// The implemented flags of a node: name, description, default.
+/// The name, description and default of each implemented node flag.
 pub fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     describe(table::FLAGS)
 }
 
-/// The implemented ones of some flags: name, description, default.
+/// The name, description and default of each implemented flag in `flags`.
 pub fn describe(
     flags: &'static [table::Flag],
 ) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
@@ -123,17 +123,17 @@ impl FlagError {
 pub struct Args {
     /// The flags with their values, in order.
     pub flags: Vec<(&'static str, String)>,
-    /// The words that belong to no flag.
+    /// The positional arguments.
     pub words: Vec<String>,
-    /// Whether there is `--help`.
+    /// Whether `--help` was given.
     pub help: bool,
-    /// Warnings about experimental flags of etcd.
+    /// Warnings about etcd's experimental flags.
     pub warnings: Vec<String>,
 }
 
-/// Parses a command line with these flags, without the program's name. The syntax is that of Go:
-/// `--name x`, `--name=x`, `-name x`, and for switches the name alone. Up to `max_words` other words
-/// may stand between the flags.
+/// Parses a command line, without the program name. The syntax is Go's: `--name x`, `--name=x`,
+/// `-name x`, or just the name for a boolean. Up to `max_words` positional arguments may appear
+/// between the flags.
 pub fn parse_args(
     args: impl IntoIterator<Item = String>,
     flags: &'static [Flag],
@@ -167,7 +167,7 @@ pub fn parse_args(
             if name.starts_with(EXPERIMENTAL) {
                 parsed.warnings.push(format!("--{name} is not known and has no effect"));
                 if value.is_none() {
-                    // Skip its value, unless it is a switch.
+                    // Skip its value, unless it is a boolean.
                     args.next_if(|arg| !arg.starts_with('-'));
                 }
                 continue;

@@ -1,4 +1,4 @@
-//! The settings of a node, read from the flags and checked.
+//! The settings of a node, read from the flags and validated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,10 +21,10 @@ const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
 /// The flags that only a new cluster uses.
 const NEW_CLUSTER_FLAGS: [&str; 3] =
     ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-token"];
-/// The timeout of a request, without the time of two elections.
+/// The request timeout, before adding two election timeouts.
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
-/// Addresses to listen at, and whether connections to them use TLS.
+/// Listen addresses, and whether each uses TLS.
 pub type Sockets = Vec<(ListenAddress, Encryption)>;
 
 /// The settings of a node.
@@ -36,49 +36,50 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The directory that etcd would use without `--data-dir`.
     pub etcd_data_dir: Option<PathBuf>,
-    /// The addresses to listen at for peers.
+    /// The listen addresses for peers.
     pub listen_peer: Sockets,
-    /// The addresses to listen at for clients.
+    /// The listen addresses for clients.
     pub listen_client: Sockets,
-    /// The addresses to listen at for HTTP without gRPC.
+    /// The listen addresses for HTTP without gRPC.
     pub listen_http: Sockets,
-    /// The addresses to listen at for metrics and health checks.
+    /// The listen addresses for metrics and health checks.
     pub listen_metrics: Sockets,
     /// TLS for clients, HTTP and metrics.
     pub client_tls: Option<PortTls>,
     /// TLS between the members.
     pub peer_tls: Option<PortTls>,
-    /// The URLs that clients get from the list of members.
+    /// The client URLs advertised in the member list.
     pub client_urls: Vec<String>,
     /// The URLs at which peers reach this node.
     pub advertised: Vec<String>,
-    /// All founding members, with this one.
+    /// All initial members, including this one.
     pub initial_members: Vec<InitialMember>,
-    /// Where the other initial members are found. Until then, `initial_members` has only this member.
+    /// Where to discover the other initial members. Until then, `initial_members` has only this
+    /// one.
     pub discovery: Option<Discovery>,
     /// The token that distinguishes clusters with the same addresses.
     pub token: String,
-    /// Which of the flags that only a new cluster uses are set.
+    /// Which of the bootstrap-only flags are set.
     pub given: BTreeSet<&'static str>,
     /// Whether the cluster exists already.
     pub cluster_state: ClusterState,
-    /// The interval of heartbeats.
+    /// The heartbeat interval.
     pub heartbeat_interval: Duration,
     /// The election timeout.
     pub election_timeout: Duration,
-    /// Whether nodes ask for pre-votes.
+    /// Whether PreVote is enabled.
     pub pre_vote: bool,
     /// Which membership changes are accepted.
     pub change_policy: ChangePolicy,
     /// The number of entries between two snapshots; `None` for the default.
     pub snapshot_count: Option<u64>,
-    /// The maximum size of the log that is kept for members that are catching up, in bytes.
+    /// How much log is retained for members that are catching up, in bytes.
     pub catch_up_log_bytes: u64,
     /// The maximum size of the state, in bytes; `None` for no limit.
     pub quota: Option<u64>,
     /// How much history is kept; `None` for all.
     pub auto_compaction: Option<AutoCompaction>,
-    /// When the data of the members are compared.
+    /// When to compare the members' data.
     pub corruption_checks: CorruptionChecks,
     /// How much disk space is kept free.
     pub disk_reserve: DiskReserve,
@@ -86,35 +87,36 @@ pub struct Settings {
     pub txn_ops: u64,
     /// The maximum size of a request, in bytes.
     pub request_bytes: usize,
-    /// The maximum number of open requests of a connection.
+    /// The maximum number of concurrent requests per connection.
     pub concurrent_streams: u32,
-    /// A watch that gets no events for this time is notified of its progress.
+    /// The time without events after which a watch gets a progress notification.
     pub watch_progress_interval: Duration,
-    /// How long a connection may be silent before it is pinged.
+    /// How long a connection may be idle before it is pinged.
     pub keepalive_interval: Duration,
-    /// How long a client may take to answer a ping.
+    /// How long to wait for a ping ack.
     pub keepalive_timeout: Duration,
-    /// The minimum interval between the pings of a client.
+    /// The minimum interval between a client's pings.
     pub keepalive_min_time: Duration,
-    /// Whether there are histograms of the latency of each method.
+    /// Whether to keep a latency histogram per method.
     pub extensive_metrics: bool,
-    /// The collector of traces, and how many calls in a million are sampled.
+    /// The trace collector, and how many calls per million are sampled.
     pub traces: Option<(Collector, u32)>,
-    /// The collector of metrics, and how often it gets them.
+    /// The metrics collector, and the push interval.
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the API is served as JSON over HTTP.
     pub has_gateway: bool,
-    /// The host names that HTTP requests may have; empty for all.
+    /// The allowed host names of HTTP requests; empty for all.
     pub allowed_hosts: Vec<String>,
-    /// The origins whose web pages may use HTTP; empty for all.
+    /// The allowed CORS origins; empty for all.
     pub allowed_origins: Vec<String>,
-    /// The settings of passwords and simple tokens.
+    /// The settings for passwords and simple tokens.
     pub auth: AuthSettings,
-    /// The keys for JSON Web Tokens. `None`: logins get simple tokens.
+    /// The keys for JSON Web Tokens. With `None`, logins get simple tokens.
     pub jwt: Option<Jwt>,
-    /// Whether the common name in a client's certificate is its user, for gRPC without a token.
+    /// Whether a client certificate's common name identifies the user of gRPC calls without a
+    /// token.
     pub has_cert_users: bool,
-    /// The file to which all checks of permissions are appended.
+    /// The file to which all permission checks are appended.
     pub audit_log: Option<PathBuf>,
     /// The log level.
     pub log_level: tracing::level_filters::LevelFilter,
@@ -122,7 +124,7 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// The log outputs.
     pub log_outputs: Vec<String>,
-    /// Whether to make a new cluster of this member alone, after the majority is lost.
+    /// Whether to form a new single-member cluster, after quorum is lost.
     pub force_new_cluster: bool,
     /// The newest format version that the cluster may use.
     pub max_format_version: u32,
@@ -159,14 +161,14 @@ pub enum ClusterState {
 /// The format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// Text for people.
+    /// Human-readable text.
     Console,
 }
 
 impl Settings {
-    /// Reads and checks the flags.
+    /// Reads and validates the flags.
     pub fn new(values: &Values) -> Result<Settings, FlagError> {
         let name = values.text("name").to_owned();
         if name.is_empty() {
@@ -255,13 +257,13 @@ impl Settings {
         })
     }
 
-    /// The timeout of a request. It is long enough for an election during a write.
+    /// The request timeout, which leaves time for an election during a write.
     pub fn request_timeout(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
     }
 }
 
-/// As in etcd, 0 means ten minutes, and shorter intervals than 100 ms are not possible.
+/// As in etcd, 0 means ten minutes, and the minimum is 100 ms.
 fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
     Ok(match values.time("watch-progress-notify-interval")? {
         Duration::ZERO => Duration::from_secs(10 * 60),
@@ -303,8 +305,8 @@ fn collector(values: &Values, name: &'static str) -> Result<Collector, FlagError
     })
 }
 
-/// A limit below the previous version counts as that version. It may be left over from an earlier
-/// upgrade, and must not prevent a start.
+/// A limit below the previous version is raised to that version. It may be left over from an
+/// earlier upgrade, and must not prevent startup.
 fn max_format_version(values: &Values) -> Result<u32, FlagError> {
     Ok(match values.number_up_to("max-format-version", u64::from(u32::MAX))? {
         0 => FORMAT_VERSION,
@@ -350,8 +352,8 @@ fn addresses(values: &Values, name: &'static str) -> Result<Sockets, FlagError> 
     Ok(sockets)
 }
 
-/// The URLs for clients. They must be set if the listen addresses are, since this node cannot know
-/// how others reach it.
+/// The advertised client URLs. They are required if the listen addresses are set, since a node
+/// cannot know how others reach it.
 fn client_urls(values: &Values) -> Result<Vec<String>, FlagError> {
     if values.text("listen-client-urls").is_empty() {
         return Err(empty("listen-client-urls"));
@@ -443,7 +445,7 @@ fn allowed_origins(values: &Values) -> Result<Vec<String>, FlagError> {
     text.split(',').map(str::trim).map(check).collect()
 }
 
-/// As in etcd, values that make no sense mean the default.
+/// As in etcd, out-of-range values select the default.
 fn auth(values: &Values) -> Result<AuthSettings, FlagError> {
     let mut settings = AuthSettings::default();
     if let cost @ 4..=31 = values.number("bcrypt-cost")? {
@@ -511,8 +513,7 @@ fn empty(name: &str) -> FlagError {
 /// Parses the members in `--initial-cluster`: `name=url,name=url`. A member with several URLs
 /// appears once for each.
 ///
-/// This member must be among them. Whether its URLs match the advertised ones is checked when the
-/// cluster is founded.
+/// This member must be among them. Its URLs are compared with the advertised ones at bootstrap.
 pub fn initial_members(
     values: &Values,
     name: &str,
@@ -551,8 +552,8 @@ pub fn initial_members(
     }
 }
 
-/// A cluster of this member alone. It is an error to set only the URLs and no name: this hints at a
-/// larger cluster, whose members are missing.
+/// A single-member cluster. Setting the URLs but no name is an error: it suggests a larger cluster
+/// whose members are missing.
 fn single_member(
     values: &Values,
     name: &str,

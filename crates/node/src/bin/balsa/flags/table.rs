@@ -20,7 +20,7 @@ pub enum Kind {
     Text,
     /// `true` or `false`; the name alone means `true`.
     Bool,
-    /// A whole number.
+    /// An integer.
     Number,
     /// A duration such as `1h2m3.5s`.
     Time,
@@ -33,8 +33,8 @@ pub enum Role {
     Implemented(&'static str),
     /// It has no effect here. It is accepted with a warning.
     NoEffect,
-    /// It asks for something that is not implemented, but it does no harm. It is accepted with a
-    /// warning, which has this text.
+    /// It asks for something unimplemented, but ignoring it is harmless. It is accepted, with this
+    /// text in a warning.
     Ignored(&'static str),
     /// It promises a protection, or a way to find the cluster, that is not implemented. Only the
     /// default is accepted. The text says what is missing.
@@ -44,7 +44,7 @@ pub enum Role {
 use Kind::{Bool, Number, Text, Time};
 use Role::{Ignored, Implemented, Missing, NoEffect};
 
-/// The error for the URL of v2 discovery. If it were ignored, the node would found another cluster.
+/// The error for a v2 discovery URL. Ignoring it would bootstrap a different cluster.
 const NO_V2_DISCOVERY: &str =
     "v2 discovery is removed, as in etcd 3.7; use --discovery-endpoints and --discovery-token";
 
@@ -202,7 +202,7 @@ pub const FLAGS: &[Flag] = &[
     flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
     flag("discovery-fallback", Text, "exit", NoEffect),
     flag("discovery", Text, "", Missing(NO_V2_DISCOVERY)),
-    // Protection.
+    // Security.
     implemented("cert-file", Text, "", "the certificate for https URLs of clients, in PEM"),
     implemented("key-file", Text, "", "its private key"),
     implemented("trusted-ca-file", Text, "", "clients need a certificate from one of these CAs"),
@@ -331,7 +331,7 @@ pub const FLAGS: &[Flag] = &[
     ),
     flag("warning-apply-duration", Time, "100ms", NoEffect),
     flag("warning-unary-request-duration", Time, "300ms", NoEffect),
-    // Upkeep.
+    // Maintenance.
     implemented(
         "auto-compaction-mode",
         Text,
@@ -380,7 +380,7 @@ pub const FLAGS: &[Flag] = &[
         "as CompactHashCheck=true",
     ),
     flag("v2-deprecation", Text, "not-yet", NoEffect),
-    // Dangerous ones.
+    // Unsafe.
     implemented(
         "force-new-cluster",
         Bool,
@@ -442,7 +442,7 @@ pub const FLAGS: &[Flag] = &[
     ),
 ];
 
-/// The features of etcd that `--feature-gates` switches, and whether they have an effect here.
+/// etcd's feature gates, and whether each has an effect here.
 pub const FEATURES: [(&str, bool); 11] = [
     ("InitialCorruptCheck", true),
     ("CompactHashCheck", true),

@@ -1,4 +1,4 @@
-//! The flags for TLS, and the certificates that a node makes for itself (`--auto-tls`).
+//! The TLS flags, and the self-signed certificates of `--auto-tls`.
 //!
 //! The client port and the peer port each have their own flags, with the same meanings.
 
@@ -34,7 +34,7 @@ pub struct PortFlags {
     crl: &'static str,
     allowed_cn: &'static str,
     allowed_hostname: &'static str,
-    /// `None` if the addresses of clients are never checked.
+    /// `None` if client addresses are never checked.
     skip_address_check: Option<&'static str>,
     listen_urls: &'static [&'static str],
     advertise_urls: &'static str,
@@ -80,7 +80,7 @@ pub struct PortTls {
     plain_urls: Vec<String>,
 }
 
-/// A certificate that the node makes itself.
+/// A certificate that the node generates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SelfSigned {
     hosts: Vec<String>,
@@ -88,11 +88,11 @@ struct SelfSigned {
 }
 
 impl PortFlags {
-    /// Reads and checks the flags. `None` if the port has no TLS.
+    /// Reads and validates the flags. `None` if the port has no TLS.
     pub fn read(&self, values: &Values) -> Result<Option<PortTls>, FlagError> {
         let (min_version, max_version) = versions(values)?;
         let cert = cert_files(values, self.cert)?;
-        // As in etcd, files have priority.
+        // As in etcd, certificate files take precedence.
         let is_self_signed = cert.is_none() && values.switch(self.auto_tls)?;
         let client_cert = self.client_cert.map(|names| cert_files(values, names));
         let skips_address_check = self.skip_address_check.map(|name| values.switch(name));
@@ -144,16 +144,16 @@ impl PortFlags {
 }
 
 impl PortTls {
-    /// For servers that the SRV records of a domain name. A forged record could name any host with
-    /// a certificate from the system's CAs. So without other CAs, as in etcd, the certificates must
-    /// have the domain.
+    /// For servers found through a domain's SRV records. A forged record could name any host that
+    /// has a certificate from the system's CAs. So, as in etcd, unless other CAs are configured,
+    /// the certificate must cover the domain.
     pub fn expect_domain(&mut self, domain: &str) {
         if self.config.trusted_ca_file.is_none() {
             self.config.server_name = Some(domain.to_owned());
         }
     }
 
-    /// Reads the certificates, or makes them in the data directory.
+    /// Loads the certificates, or generates them in the data directory.
     pub fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
         let (port, mut config) = (self.port, self.config.clone());
         if let Some(self_signed) = &self.self_signed {
@@ -180,8 +180,8 @@ impl SelfSigned {
         }
     }
 
-    /// Keeps the files in a directory if they are valid. A crash can leave invalid ones, and the next
-    /// start replaces them.
+    /// Reuses the files in `directory` if they are valid. A crash can leave invalid ones, which the
+    /// next start replaces.
     fn find_or_create(&self, directory: &Path) -> Result<CertFiles, TlsError> {
         let files = CertFiles {
             cert_file: directory.join("cert.pem"),
@@ -191,7 +191,7 @@ impl SelfSigned {
             return Ok(files);
         }
         let (cert, key) = self.generate().map_err(|error| TlsError::file(directory, error))?;
-        // This may create the data directory, which must survive a loss of power.
+        // This may create the data directory, which must survive a power loss.
         OsFiles::new(directory).map_err(|error| TlsError::file(directory, error))?;
         for (path, pem, mode) in [(&files.key_file, key, 0o600), (&files.cert_file, cert, 0o644)] {
             let mut options = OpenOptions::new();
@@ -208,7 +208,7 @@ impl SelfSigned {
         let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut params = CertificateParams::new(self.hosts.clone())?;
         params.distinguished_name.push(DnType::CommonName, "balsa");
-        // The clocks of clients may be behind.
+        // Allow for client clocks that are behind.
         params.not_before = now - HOUR;
         params.not_after = now + YEAR * self.years;
         let key = KeyPair::generate()?;
@@ -216,7 +216,7 @@ impl SelfSigned {
     }
 }
 
-/// The oldest and the newest allowed version. The errors have etcd's texts.
+/// The minimum and maximum TLS version. The error messages are etcd's.
 fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>), FlagError> {
     let known = [("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
     let read = |name| (!values.text(name).is_empty()).then(|| values.choose(name, &known));

@@ -58,7 +58,7 @@ impl Values {
         Ok(())
     }
 
-    /// Whether this flag is only for traces, and these are off.
+    /// Whether this flag only affects tracing, and tracing is off.
     fn lacks_tracing(&self, name: &str) -> Result<bool, FlagError> {
         let is_for_traces =
             matches!(name, "distributed-tracing-address" | "distributed-tracing-sampling-rate");
@@ -98,13 +98,13 @@ impl Values {
             .ok_or_else(|| FlagError::invalid(name, text, "it is neither true nor false"))
     }
 
-    /// The value as a whole number.
+    /// The value as a non-negative integer.
     pub fn number(&self, name: &'static str) -> Result<u64, FlagError> {
         let text = self.text(name);
         text.parse().map_err(|_| FlagError::invalid(name, text, "it is no whole number"))
     }
 
-    /// The value as a whole number, which may be negative.
+    /// The value as a signed integer.
     pub fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
         let text = self.text(name);
         text.parse().map_err(|_| FlagError::invalid(name, text, "it is no whole number"))
@@ -137,7 +137,7 @@ impl Values {
         T::try_from(number).map_err(|_| too_large())
     }
 
-    /// The value as one of several words.
+    /// The value as one of `choices`.
     pub fn choose<T: Copy>(
         &self,
         name: &'static str,
@@ -151,7 +151,7 @@ impl Values {
         })
     }
 
-    /// The value as URLs, separated by commas.
+    /// The value as comma-separated URLs.
     pub fn urls(&self, name: &'static str) -> Result<Vec<Url>, FlagError> {
         let text = self.text(name);
         Url::parse_all(text).map_err(|why| FlagError::invalid(name, text, why))
@@ -254,7 +254,7 @@ impl Url {
         Ok(Url { is_tls, address: Address::Tcp { host: host.to_owned(), port } })
     }
 
-    /// Parses URLs separated by commas. Returns them sorted, without duplicates.
+    /// Parses comma-separated URLs. Returns them sorted and deduplicated.
     pub fn parse_all(text: &str) -> Result<Vec<Url>, String> {
         let mut urls = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -273,8 +273,8 @@ impl Url {
         }
     }
 
-    /// The address to listen at. Host names other than `localhost` are rejected, since their address
-    /// may change.
+    /// The address to bind. Host names other than `localhost` are rejected, since their address may
+    /// change.
     pub fn bind_address(&self) -> Result<ListenAddress, String> {
         let (host, port) = match &self.address {
             Address::Tcp { host, port } => (host.as_str(), *port),
