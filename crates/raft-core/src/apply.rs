@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use crate::effect::{Effect, Effects};
 use crate::entry::Entry;
 use crate::invariant::invariant;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::snapshot::Installation;
@@ -198,10 +197,9 @@ impl Raft {
     /// Entries are applied once they are committed *and* durable on this node. Otherwise a crash
     /// could leave the state ahead of the log (docs/rules.md, rule 2).
     fn may_apply_to(&self) -> Index {
-        if has_planted_bug!(self.config, AppliesBeforeDurable) {
-            return self.commit;
-        }
-        self.commit.min(self.log.writes().durable())
+        let durable = self.log.writes().durable();
+        planted!(AppliesBeforeDurable, let durable = self.commit);
+        self.commit.min(durable)
     }
 
     /// Handles the report that all entries up to `index` are applied.

@@ -13,26 +13,34 @@
 /// - `planted!(Bug, let name = wrong)` shadows a correct value with a wrong one.
 /// - `planted!(Bug, action)` runs an extra statement, such as an early return.
 ///
-/// The crate's module `planted` is in scope in both forms.
+/// `Bug if condition` narrows either form, and `_ if condition` depends on the condition alone. The
+/// crate's module `planted` is in scope in all arguments.
 #[cfg(feature = "planted-bugs")]
 #[doc(hidden)]
 #[macro_export]
 #[expect(clippy::crate_in_macro_def, reason = "each crate has its own list of bugs")]
 macro_rules! planted {
-    ($bug:ident, let $name:ident = $wrong:expr) => {
+    ($bug:ident $(if $when:expr)?, let $name:tt = $wrong:expr) => {
         #[cfg(feature = "planted-bugs")]
         let $name = {
             use crate::planted;
-            if $crate::is_planted(planted::Bug::$bug.name()) { $wrong } else { $name }
+            let is_planted = $crate::is_planted(planted::Bug::$bug.name());
+            if is_planted $(&& $when)? { $wrong } else { $name }
         };
     };
-    ($bug:ident, $action:expr) => {
+    ($bug:ident $(if $when:expr)?, $action:expr) => {
         #[cfg(feature = "planted-bugs")]
         {
             use crate::planted;
-            if $crate::is_planted(planted::Bug::$bug.name()) {
+            if $crate::is_planted(planted::Bug::$bug.name()) $(&& $when)? {
                 $action;
             }
+        }
+    };
+    (_ if $when:expr, $action:expr) => {
+        #[cfg(feature = "planted-bugs")]
+        if $when {
+            $action;
         }
     };
 }

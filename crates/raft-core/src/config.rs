@@ -26,13 +26,6 @@ pub struct Config {
     pub pre_vote: bool,
     /// The limits.
     pub limits: Limits,
-    /// A bug that is planted in the core, to test that the checks find it.
-    #[cfg(feature = "planted-bugs")]
-    pub planted: Option<crate::Bug>,
-    /// Reads durable entries for peers from the disk, even if they are in memory. So tests can
-    /// replace entries between the read and the send. The node still works correctly.
-    #[cfg(feature = "planted-bugs")]
-    pub fetches_durable: bool,
 }
 
 /// The core's limits (docs/rules.md, rule 16). Sizes are measured with
@@ -106,23 +99,7 @@ impl Config {
             apply_timeout: Duration::from_secs(10),
             pre_vote: true,
             limits: Limits::default(),
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
-            #[cfg(feature = "planted-bugs")]
-            fetches_durable: false,
         }
-    }
-
-    /// Whether durable entries for peers are read from the disk even if they are in memory.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) fn fetches_durable(&self) -> bool {
-        self.fetches_durable || self.planted == Some(crate::Bug::FetchUnchecked)
-    }
-
-    /// Whether durable entries for peers are read from the disk even if they are in memory.
-    #[cfg(not(feature = "planted-bugs"))]
-    pub(crate) fn fetches_durable(&self) -> bool {
-        false
     }
 
     /// Validates the configuration.

@@ -1,6 +1,6 @@
 //! The leader: its state, proposals, and stepping down.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,12 +10,11 @@ use crate::entry::{Entry, EntryKind};
 use crate::event::Proposal;
 use crate::membership::Membership;
 use crate::message::Body;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::reads::ReadRounds;
 use crate::replication::Progress;
 use crate::role::Role;
-use crate::types::{Index, NodeId, Position, Term, Time};
+use crate::types::{Index, NodeId, Position, Time};
 
 /// A leader's state. It is dropped when the leader steps down.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -116,18 +115,8 @@ impl Raft {
     }
 
     /// When the leader steps down unless a quorum responds.
-    fn quorum_deadline(&self, leader: &Leader) -> Time {
+    pub(crate) fn quorum_deadline(&self, leader: &Leader) -> Time {
         self.quorum_contact(leader).after(self.config.election_timeout)
-    }
-
-    /// Whether this leader has heard from a quorum within an election timeout. A planted bug
-    /// answers reads on this alone.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) fn has_lease(&self) -> bool {
-        match &self.role {
-            Role::Leader(leader) => self.now < self.quorum_deadline(leader),
-            _ => false,
-        }
     }
 
     /// When the leader steps down unless its disk completes a write. [`Time::NEVER`] if no other
@@ -266,61 +255,4 @@ impl Raft {
         };
         proposals.iter().map(fits).take_while(|fits| *fits).count()
     }
-
-    /// Commits the entries that a majority of each voter set has on disk (Raft paper, sections 5.3
-    /// and 5.4.2). The leader counts only what is on its own disk, like any other voter. So entries
-    /// can be committed before they are on the leader's disk (docs/rules.md, rule 2).
-    pub(crate) fn advance_commit(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
-        let membership = self.log.summary().membership();
-        let is_alone = leader.peers.is_empty();
-        let durable = if has_planted_bug!(self.config, SoleVoterCountsUnsynced) && is_alone {
-            self.log.last_index()
-        } else {
-            self.log.writes().durable()
-        };
-        let stored = |id: NodeId| match leader.peers.get(&id) {
-            Some(peer) => peer.matched.0,
-            None if id == self.config.id => durable.0,
-            None => 0,
-        };
-        let reached = if has_planted_bug!(self.config, HalfIsQuorum) {
-            reached_by_half(&membership.voters, stored)
-        } else {
-            Index(membership.reached(stored))
-        };
-        if reached <= self.commit
-            || !self.may_commit_by_counting(self.log.summary().term_at(reached))
-        {
-            return;
-        }
-        self.commit = reached;
-        self.raise_read_indexes();
-    }
-
-    /// Whether an entry of this term may be committed by counting. Only entries of the leader's own
-    /// term may; older ones are committed along with them. (Raft paper, figure 8: a leader that
-    /// never saw an older entry can still replace it, even if a majority has it.)
-    fn may_commit_by_counting(&self, term: Option<Term>) -> bool {
-        if has_planted_bug!(self.config, CommitsOlderTerms) {
-            return term.is_some();
-        }
-        term == Some(self.hard_state.term)
-    }
-
-    /// Whether the leader has committed an entry of its own term, and so knows what is committed.
-    pub(crate) fn has_committed_in_term(&self) -> bool {
-        match &self.role {
-            Role::Leader(leader) => self.commit >= leader.term_start,
-            _ => false,
-        }
-    }
-}
-
-/// The highest index that half of the voters have. Used by a planted bug only.
-fn reached_by_half(voters: &BTreeSet<NodeId>, stored: impl Fn(NodeId) -> u64) -> Index {
-    let mut values: Vec<u64> = voters.iter().map(|id| stored(*id)).collect();
-    values.sort_unstable_by(|a, b| b.cmp(a));
-    let middle = values.len().div_ceil(2).saturating_sub(1);
-    Index(values.get(middle).copied().unwrap_or(0))
 }

@@ -19,8 +19,11 @@
 //!
 //! Start reading at [`Raft::step`] in `raft.rs`.
 
-mod apply;
+#[macro_use]
 mod bug_switch;
+
+mod apply;
+mod commit;
 mod config;
 mod effect;
 mod election;
@@ -32,6 +35,7 @@ mod log;
 mod membership;
 mod message;
 mod normalize;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 mod raft;
 mod reads;
@@ -60,7 +64,7 @@ pub use membership::{
 };
 pub use message::{Body, Message, Round};
 #[cfg(feature = "planted-bugs")]
-pub use planted::Bug;
+pub use planted::{Bug, with_durable_fetches};
 pub use raft::Raft;
 pub use status::{PeerState, PeerStatus, Status};
 pub use types::{

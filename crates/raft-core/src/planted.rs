@@ -1,26 +1,22 @@
-//! Bugs that are planted on purpose, to test that the tests of whole clusters find them. They exist
-//! only with the feature `planted-bugs`. Without it, `has_planted_bug!` is the constant `false`.
+//! The bugs that can be planted in the core, and their code. Compiled only with the feature
+//! `planted-bugs`; see `bug_switch.rs`. Search for a bug's name to find its `planted!` line.
 
-/// Whether this configuration has the planted bug.
-#[cfg(feature = "planted-bugs")]
-macro_rules! has_planted_bug {
-    ($config:expr, $bug:ident) => {
-        $config.planted == Some($crate::Bug::$bug)
-    };
-}
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
-/// Always `false`.
-#[cfg(not(feature = "planted-bugs"))]
-macro_rules! has_planted_bug {
-    ($config:expr, $bug:ident) => {
-        false
-    };
-}
-
-pub(crate) use has_planted_bug;
+use crate::effect::{Effect, Effects, Rejection, Reply};
+use crate::entry::Entry;
+use crate::leader::Leader;
+use crate::log::{BrokenLog, Cache, Log, LogSummary, SnapshotMeta};
+use crate::membership::{Change, Membership};
+use crate::message::{Body, Round};
+use crate::raft::Raft;
+use crate::reads::ReadRounds;
+use crate::replication::{Progress, SendMode};
+use crate::role::Role;
+use crate::types::{HardState, Index, NodeId, Position, Term, Ticket, TransferId};
 
 /// A bug that a real system had, or would have had if it followed its design literally.
-#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// A leader changes the membership before it has committed an entry of its own
@@ -37,7 +33,7 @@ pub enum Bug {
     KeepsReplacedMembership,
     /// The old membership stays current after the installation of a snapshot (openraft#1808).
     KeepsMembershipOverSnapshot,
-    /// Messages of an older term are not answered, so that their sender never learns
+    /// Messages of an older term get no response, so that their sender never learns
     /// the term (etcd#8243, etcd#8501, openraft#1796).
     SilentToOldTerms,
     /// Votes are rejected in a term that had a leader, even if the leader is gone (etcd#9586).
@@ -53,7 +49,7 @@ pub enum Bug {
     /// Reads are confirmed before the leader has committed an entry of its own term
     /// (etcd#7331, tikv#6340, tikv#9239).
     ReadsBeforeOwnTerm,
-    /// A leader answers reads immediately if a quorum answered within an election timeout, although
+    /// A leader serves reads immediately if a quorum responded within an election timeout, although
     /// another leader may already be elected (tikv#964, etcd#20418).
     ReadsByLease,
     /// A follower commits up to the leader's commit index even if its log is not verified up to
@@ -105,16 +101,15 @@ pub enum Bug {
     AppliesBeforeDurable,
     /// Entries from the disk are sent to any peer, without a check whether they were replaced.
     FetchUnchecked,
-    /// A read joins the round of heartbeats that is in flight already (thesis, 6.4).
+    /// A read joins the round of heartbeats that is already in flight (thesis, 6.4).
     ReadJoinsRound,
     /// The log after a snapshot is purged while a member installs it (openraft#1706, consul#9609).
     KeepsNothingForSnapshots,
-    /// A follower's request for a read index also counts as its answer to the next round, which
+    /// A follower's request for a read index also counts as its response to the next round, which
     /// other reads need.
     ReadRequestConfirmsRound,
 }
 
-#[cfg(feature = "planted-bugs")]
 impl Bug {
     /// All bugs, in the order of the table in docs/known-failures.md.
     pub const ALL: &[Bug] = &[
@@ -157,7 +152,7 @@ impl Bug {
         Bug::ReadRequestConfirmsRound,
     ];
 
-    /// Its name on a command line.
+    /// The name that selects the bug.
     pub fn name(self) -> &'static str {
         match self {
             Bug::ChangesBeforeOwnTerm => "changes-before-own-term",
@@ -240,6 +235,267 @@ impl Bug {
             Bug::ReadJoinsRound => 39,
             Bug::KeepsNothingForSnapshots => 45,
             Bug::ReadRequestConfirmsRound => 46,
+        }
+    }
+}
+
+thread_local! {
+    /// For [`Bug::RemembersDeadLeader`]: the last term in which each node knew a leader.
+    static LEADER_TERMS: RefCell<BTreeMap<NodeId, Option<Term>>> = RefCell::default();
+    /// See [`with_durable_fetches`].
+    static FETCHES_DURABLE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a function in which leaders fetch durable entries from disk even if they are cached. This is
+/// not a bug: it lets a test replace entries between the fetch and the send.
+pub fn with_durable_fetches<T>(run: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            FETCHES_DURABLE.set(self.0);
+        }
+    }
+
+    let _restore = Restore(FETCHES_DURABLE.replace(true));
+    run()
+}
+
+/// [`Bug::RemembersDeadLeader`]: records the term in which a node knew a leader.
+pub(crate) fn remember_leader(node: NodeId, term: Option<Term>) {
+    LEADER_TERMS.with_borrow_mut(|terms| terms.insert(node, term));
+}
+
+/// For [`Bug::OldAcknowledgement`].
+pub(crate) fn is_acknowledgement(body: &Body) -> bool {
+    matches!(body, Body::AppendAccepted { .. })
+}
+
+/// [`Bug::NoJointPhase`].
+pub(crate) fn skip_joint_phase(joint: &Membership) -> Result<Membership, Rejection> {
+    joint.changed(&Change::LeaveJoint).map_err(Rejection::InvalidChange)
+}
+
+/// Bugs in elections and membership changes.
+impl Raft {
+    /// [`Bug::StepDownForgetsVote`].
+    pub(crate) fn forget_vote(&mut self, fx: &mut Effects) {
+        self.hard_state.vote = None;
+        fx.push(Effect::Persist(self.log.write_hard_state(self.now, self.hard_state)));
+    }
+
+    /// [`Bug::VoteBeforeTerm`]: writes the vote of a new term into the old term.
+    pub(crate) fn write_vote_first(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
+        if term > self.hard_state.term && vote.is_some() {
+            let hard_state = HardState { vote, ..self.hard_state };
+            fx.push(Effect::Persist(self.log.write_hard_state(self.now, hard_state)));
+        }
+    }
+
+    /// [`Bug::CandidateBeforeDurable`].
+    pub(crate) fn campaign_before_durable(&mut self, request: Body, fx: &mut Effects) {
+        self.send_to_voters(request, Raft::send, fx);
+        self.count_own_vote(fx);
+    }
+
+    /// For [`Bug::RemembersDeadLeader`]: records that this term has a leader.
+    pub(crate) fn remember_leader(&self) {
+        remember_leader(self.config.id, Some(self.hard_state.term));
+    }
+
+    /// For [`Bug::RemembersDeadLeader`]: whether this term has had a leader.
+    pub(crate) fn remembers_leader(&self) -> bool {
+        LEADER_TERMS
+            .with_borrow(|terms| terms.get(&self.config.id) == Some(&Some(self.hard_state.term)))
+    }
+
+    /// For [`Bug::ElectsByApplied`].
+    pub(crate) fn applied_membership(&self) -> &Membership {
+        let summary = self.log.summary();
+        summary.membership_at(self.apply.applied().max(summary.base().index))
+    }
+
+    /// For [`Bug::OnlyBeginnerLeavesJoint`]: whether the current membership is from this term.
+    pub(crate) fn has_appended_membership(&self) -> bool {
+        let summary = self.log.summary();
+        summary.term_at(summary.membership_index()) == Some(self.hard_state.term)
+    }
+}
+
+/// Bugs in replication and in the commit rule.
+impl Raft {
+    /// [`Bug::HalfIsQuorum`]: the highest index that half of the new voters have.
+    pub(crate) fn reached_by_half(&self, leader: &Leader) -> Index {
+        let voters = &self.log.summary().membership().voters;
+        let mut indexes: Vec<Index> =
+            voters.iter().map(|id| self.match_index(leader, *id)).collect();
+        indexes.sort_unstable_by(|a, b| b.cmp(a));
+        let middle = indexes.len().div_ceil(2).saturating_sub(1);
+        indexes.get(middle).copied().unwrap_or(Index::ZERO)
+    }
+
+    /// [`Bug::SoleVoterCountsUnsynced`]: the leader's own match index.
+    pub(crate) fn unsynced_if_alone(&self, leader: &Leader) -> Index {
+        if leader.peers.is_empty() { self.log.last_index() } else { self.log.writes().durable() }
+    }
+
+    /// For [`Bug::AcknowledgesAllSent`].
+    pub(crate) fn last_sent_to(&mut self, id: NodeId) -> Index {
+        self.peer(id).map_or(Index::ZERO, |(_, peer)| peer.next.prev())
+    }
+
+    /// [`Bug::CompactedIsConflict`].
+    pub(crate) fn agrees_unless_compacted(&self, prev: Position) -> bool {
+        let summary = self.log.summary();
+        prev == Position::ZERO || (prev.index > summary.base().index && summary.holds(prev))
+    }
+
+    /// [`Bug::EarlyAcknowledgement`]: if an append has no new entries, acknowledges it without
+    /// waiting for the disk, and returns `true`.
+    pub(crate) fn ack_early(
+        &mut self,
+        from: NodeId,
+        entries: &[Entry],
+        end: Index,
+        commit: Index,
+        fx: &mut Effects,
+    ) -> bool {
+        if !entries.iter().all(|entry| self.has_entry(entry)) {
+            return false;
+        }
+        let Some(follower) = self.follower() else { return true };
+        follower.verified = follower.verified.max(end);
+        let matched = follower.verified;
+        self.follow_commit(commit, matched);
+        self.send(from, Body::AppendAccepted { matched }, fx);
+        true
+    }
+
+    /// Whether the entry `next` is fetched from disk even if it is cached. [`Bug::FetchUnchecked`]
+    /// needs this, or no fetched entry would ever be replaced.
+    pub(crate) fn fetches_durable(&self, next: Index) -> bool {
+        let is_on = FETCHES_DURABLE.get() || crate::is_planted(Bug::FetchUnchecked.name());
+        is_on && next <= self.log.writes().durable()
+    }
+
+    /// For [`Raft::fetches_durable`]: the last durable index up to `last`.
+    pub(crate) fn durable_up_to(&self, last: Index) -> Index {
+        last.min(self.log.writes().durable())
+    }
+
+    /// [`Bug::FetchUnchecked`]: directs fetched entries to the first peer with any fetch, even if
+    /// it needs other entries. Returns the id of that peer's fetch.
+    pub(crate) fn misdirect(&mut self, id: u64, entries: &Option<Vec<Entry>>) -> u64 {
+        let Role::Leader(leader) = &mut self.role else { return id };
+        let Some(peer) = leader.peers.values_mut().find(|peer| peer.fetch.is_some()) else {
+            return id;
+        };
+        let Some(fetch) = &mut peer.fetch else { return id };
+        if let Some(first) = entries.iter().flatten().next().map(|entry| entry.index)
+            && self.log.summary().term_at(first.prev()).is_some()
+            && first > peer.matched
+        {
+            (fetch.first, peer.next) = (first, first);
+        }
+        fetch.id
+    }
+
+    /// [`Bug::SnapshotOverNewer`]: installs any snapshot that is ahead of the state, and returns
+    /// whether it did.
+    pub(crate) fn install_over_newer(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        meta: &SnapshotMeta,
+        fx: &mut Effects,
+    ) -> bool {
+        let installs = meta.position.index > self.apply.applied() && !self.is_installing();
+        if installs {
+            self.install(from, id, meta.clone(), fx);
+            self.acknowledge_snapshot(from, id, fx);
+        }
+        installs
+    }
+}
+
+/// Bugs in reads.
+impl Raft {
+    /// For [`Bug::ReadsByLease`]: whether a quorum has responded within an election timeout.
+    pub(crate) fn has_lease(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        self.now < self.quorum_deadline(leader) && self.has_committed_in_term()
+    }
+
+    /// [`Bug::ReadsByLease`].
+    pub(crate) fn read_by_lease(&self, ticket: Ticket, fx: &mut Effects) {
+        fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(self.commit) });
+    }
+
+    /// [`Bug::ReadRequestConfirmsRound`].
+    pub(crate) fn confirm_next_round(&mut self, from: NodeId) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&from)
+        {
+            peer.confirmed = Round(leader.reads.round().0 + 1);
+        }
+    }
+}
+
+impl Leader {
+    /// For [`Bug::OneConfirmsReads`].
+    pub(crate) fn has_any_confirmed(&self, round: Round) -> bool {
+        self.peers.values().any(|peer| peer.confirmed >= round)
+    }
+}
+
+impl ReadRounds {
+    /// [`Bug::ReadJoinsRound`].
+    pub(crate) fn join_round_in_flight(&mut self) {
+        if !self.in_flight.is_empty() {
+            self.in_flight.append(&mut self.waiting);
+        }
+    }
+}
+
+impl Progress {
+    /// [`Bug::SnapshotAckByTermAlone`]: whether a snapshot acknowledgement is current, and the match
+    /// index that it proves.
+    pub(crate) fn accept_any_ack(&self, matched: Index) -> (bool, Index) {
+        match self.mode {
+            SendMode::Snapshot { index, .. } => (true, matched.max(index)),
+            SendMode::Probe { .. } | SendMode::Replicate(_) => (false, matched),
+        }
+    }
+}
+
+impl Log {
+    /// [`Bug::KeepsMembershipOverSnapshot`].
+    pub(crate) fn with_current_membership(&self, meta: SnapshotMeta) -> SnapshotMeta {
+        SnapshotMeta { membership: self.summary().membership().clone(), ..meta }
+    }
+}
+
+impl LogSummary {
+    /// [`Bug::KeepsReplacedMembership`]: the membership changes only if the entries contain one.
+    pub(crate) fn append_keeping_membership(&mut self, entries: &[Entry]) -> Result<(), BrokenLog> {
+        let before = self.membership().clone();
+        entries.iter().try_for_each(|entry| self.append(entry))?;
+        if let Some((index, current)) = self.history.list.last_mut()
+            && entries.first().is_some_and(|first| *index < first.index)
+        {
+            *current = before;
+        }
+        Ok(())
+    }
+}
+
+impl Cache {
+    /// [`Bug::CacheNotCut`].
+    pub(crate) fn append_without_truncating(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            if self.next() == entry.index {
+                self.push(entry.clone());
+            }
         }
     }
 }

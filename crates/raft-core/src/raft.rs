@@ -13,7 +13,6 @@ use crate::event::Event;
 use crate::invariant::invariant;
 use crate::log::{Log, RestoreError, Saved};
 use crate::message::{Body, Message};
-use crate::planted::has_planted_bug;
 use crate::role::{Follower, Role};
 use crate::snapshot::Snapshots;
 use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
@@ -68,8 +67,7 @@ impl Raft {
         let trailing = saved.log.before_last_bytes(config.limits.trailing_bytes);
         let purgeable = trailing.min(saved.snapshot).min(saved.applied);
         let log = Log::restore(saved.log);
-        #[cfg(feature = "planted-bugs")]
-        let log = log.with_planted_bug(config.planted);
+        planted!(RemembersDeadLeader, planted::remember_leader(config.id, None));
         Ok(Raft {
             now,
             hard_state: saved.hard_state,
@@ -77,13 +75,7 @@ impl Raft {
             apply: ApplyCursor::new(saved.applied),
             snapshots: Snapshots::new(saved.snapshot, purgeable),
             role: Role::Follower(follower),
-            election: ElectionTimer {
-                deadline,
-                jitter,
-                gone_leader: None,
-                #[cfg(feature = "planted-bugs")]
-                remembered: None,
-            },
+            election: ElectionTimer { deadline, jitter, gone_leader: None },
             outbox: Outbox::default(),
             transfer: None,
             counter: 0,
@@ -166,9 +158,8 @@ impl Raft {
         }
         // A pre-vote response refers to the term in `next`. The voter's own term may be lower,
         // since a pre-vote does not raise it.
-        let may_be_old = matches!(body, Body::PreVoteReply { .. })
-            || (has_planted_bug!(self.config, OldAcknowledgement)
-                && matches!(body, Body::AppendAccepted { .. }));
+        let may_be_old = matches!(body, Body::PreVoteReply { .. });
+        planted!(OldAcknowledgement if planted::is_acknowledgement(&body), let may_be_old = true);
         if term < self.hard_state.term && !may_be_old {
             self.answer_old_term(from, &body, fx);
             return;
@@ -262,10 +253,8 @@ impl Raft {
 
     /// Responds to a request from a lower term with this node's term.
     fn answer_old_term(&mut self, from: NodeId, body: &Body, fx: &mut Effects) {
+        planted!(SilentToOldTerms, return self.ignore(from, Ignored::OldTerm, fx));
         match body {
-            _ if has_planted_bug!(self.config, SilentToOldTerms) => {
-                self.ignore(from, Ignored::OldTerm, fx);
-            }
             Body::PreVote { next, .. } => {
                 self.send(from, Body::PreVoteReply { next: *next, granted: false }, fx);
             }

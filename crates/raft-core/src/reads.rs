@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use crate::effect::{Effect, Effects, Ignored, Rejection, Reply};
 use crate::message::{Body, Round};
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, NodeId, RequestId, Ticket, Time};
@@ -71,11 +70,11 @@ pub(crate) struct ReadRounds {
     /// The newest round of heartbeats sent in this term.
     round: Round,
     /// The reads of the round in flight; empty if there is none.
-    in_flight: Vec<PendingRead>,
+    pub(crate) in_flight: Vec<PendingRead>,
     /// The round that confirms `in_flight`.
     awaited: Round,
     /// Reads for the next round.
-    waiting: Vec<PendingRead>,
+    pub(crate) waiting: Vec<PendingRead>,
     /// The voters that confirmed the previous round. The next round goes only to them.
     quorum: Vec<NodeId>,
     /// When the in-flight round goes to all peers, unless it is confirmed first.
@@ -120,14 +119,7 @@ impl ReadRounds {
 impl Raft {
     /// Handles a read.
     pub(crate) fn on_read(&mut self, ticket: Ticket, fx: &mut Effects) {
-        #[cfg(feature = "planted-bugs")]
-        if has_planted_bug!(self.config, ReadsByLease)
-            && self.has_lease()
-            && self.has_committed_in_term()
-        {
-            fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(self.commit) });
-            return;
-        }
+        planted!(ReadsByLease if self.has_lease(), return self.read_by_lease(ticket, fx));
         match &self.role {
             Role::Leader(_) => self.queue_read(ReadOrigin::Local(ticket), fx),
             Role::Follower(follower) if follower.leader.is_some() => {
@@ -143,12 +135,7 @@ impl Raft {
     /// by then. If the follower and this leader are a majority, no other leader existed at that
     /// time.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId, fx: &mut Effects) {
-        if has_planted_bug!(self.config, ReadRequestConfirmsRound)
-            && let Role::Leader(leader) = &mut self.role
-            && let Some(peer) = leader.peers.get_mut(&from)
-        {
-            peer.confirmed = Round(leader.reads.round.0 + 1);
-        }
+        planted!(ReadRequestConfirmsRound, self.confirm_next_round(from));
         let own = self.config.id;
         let is_quorum = |member: NodeId| member == own || member == from;
         if self.has_committed_in_term() && self.log.summary().membership().has_quorum(is_quorum) {
@@ -183,15 +170,15 @@ impl Raft {
     /// Starts a round for the waiting reads, if none is in flight and the leader has committed an
     /// entry of its term.
     pub(crate) fn begin_read_round(&mut self, fx: &mut Effects) {
-        if !self.has_committed_in_term() && !has_planted_bug!(self.config, ReadsBeforeOwnTerm) {
+        let knows_commit = self.has_committed_in_term();
+        planted!(ReadsBeforeOwnTerm, let knows_commit = true);
+        if !knows_commit {
             return;
         }
         let (own, now) = (self.config.id, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
         let reads = &mut leader.reads;
-        if has_planted_bug!(self.config, ReadJoinsRound) && !reads.in_flight.is_empty() {
-            reads.in_flight.append(&mut reads.waiting);
-        }
+        planted!(ReadJoinsRound, reads.join_round_in_flight());
         if !reads.in_flight.is_empty() || reads.waiting.is_empty() || now < reads.next_round_at {
             return;
         }
@@ -247,9 +234,9 @@ impl Raft {
             Some(peer) => peer.confirmed >= awaited,
             None => id == own,
         };
-        let one_is_enough = has_planted_bug!(self.config, OneConfirmsReads)
-            && leader.peers.values().any(|peer| peer.confirmed >= awaited);
-        if !one_is_enough && !self.log.summary().membership().has_quorum(confirmed) {
+        let is_confirmed = self.log.summary().membership().has_quorum(confirmed);
+        planted!(OneConfirmsReads if leader.has_any_confirmed(awaited), let is_confirmed = true);
+        if !is_confirmed {
             return;
         }
         let voters = self.log.summary().membership();

@@ -19,7 +19,6 @@ use std::collections::BTreeMap;
 use crate::effect::{Effect, Effects, Ignored, Rejection, RoleName};
 use crate::invariant::invariant;
 use crate::leader::Leader;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::reads::{FollowerReads, PendingRead};
 use crate::types::{Incarnation, Index, NodeId, Term, Time, WriteSeq};
@@ -62,19 +61,11 @@ impl Raft {
     /// the vote is kept, or the node could vote twice.
     pub(crate) fn follow_term(&mut self, term: Term, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
+        planted!(StepDownForgetsVote if term <= self.hard_state.term, self.forget_vote(fx));
         if term > self.hard_state.term {
             self.write_hard_state(term, None, fx);
-        } else if has_planted_bug!(self.config, StepDownForgetsVote) {
-            self.forget_vote(fx);
         }
         self.become_follower(None, fx);
-    }
-
-    /// Forgets the vote of this term. Used by a planted bug only.
-    fn forget_vote(&mut self, fx: &mut Effects) {
-        self.hard_state.vote = None;
-        let write = self.log.write_hard_state(self.now, self.hard_state);
-        fx.push(Effect::Persist(write));
     }
 
     /// Ends the current role and becomes a follower of `leader`, if known. A former leader had no
@@ -133,17 +124,11 @@ impl Raft {
                 None => self.become_follower(Some((from, incarnation)), fx),
             },
             Role::PreCandidate(_) | Role::Candidate(_) => {
-                if has_planted_bug!(self.config, StepDownForgetsVote) {
-                    self.forget_vote(fx);
-                }
+                planted!(StepDownForgetsVote, self.forget_vote(fx));
                 self.become_follower(Some((from, incarnation)), fx);
             }
         }
-        // Used by a planted bug only.
-        #[cfg(feature = "planted-bugs")]
-        {
-            self.election.remembered = Some(self.hard_state.term);
-        }
+        planted!(RemembersDeadLeader, self.remember_leader());
         self.answer_transfer(from, fx);
         self.on_leader_contact(from, incarnation);
         true

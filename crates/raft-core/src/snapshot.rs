@@ -19,7 +19,6 @@ use crate::event::Delivery;
 use crate::invariant::invariant;
 use crate::log::SnapshotMeta;
 use crate::message::Body;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Incarnation, Index, NodeId, Term, TransferId, WriteSeq};
@@ -276,19 +275,16 @@ impl Raft {
             fx.push(discard);
             return;
         }
+        planted!(SnapshotOverNewer if self.install_over_newer(from, id, &meta, fx), return);
         let index = meta.position.index;
         // There is one installation at a time. With two, it would be unknown which snapshot the
         // state holds. The leader continues with the entries after the first snapshot.
-        let is_newer = index > self.apply.applied();
-        let installs_any = has_planted_bug!(self.config, SnapshotOverNewer) && is_newer;
-        if (index <= self.commit && !installs_any) || self.is_installing() {
+        if index <= self.commit || self.is_installing() {
             fx.push(discard);
-        } else if self.log.summary().holds(meta.position) && !installs_any {
+        } else if self.log.summary().holds(meta.position) {
             fx.push(discard);
             self.commit = index;
-        } else if !installs_any
-            && self.follower().is_some_and(|follower| index <= follower.verified)
-        {
+        } else if self.follower().is_some_and(|follower| index <= follower.verified) {
             // The log holds another entry there, which this leader verified in this term. So the
             // leader contradicts itself. If the snapshot were installed, the log would end before
             // the verified index.
@@ -296,12 +292,29 @@ impl Raft {
             self.ignore(from, Ignored::Malformed, fx);
             return;
         } else {
-            let write = self.log.install(self.now, from, id, meta);
-            let (write_seq, is_passed) = (write.seq, false);
-            self.apply.begin_install(Installation { write: write_seq, index, from, id, is_passed });
-            self.commit = index;
-            fx.push(Effect::Persist(write));
+            self.install(from, id, meta, fx);
         }
+        self.acknowledge_snapshot(from, id, fx);
+    }
+
+    /// Resets the log to begin after a received snapshot, and starts replacing the state.
+    pub(crate) fn install(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        meta: SnapshotMeta,
+        fx: &mut Effects,
+    ) {
+        let index = meta.position.index;
+        let write = self.log.install(self.now, from, id, meta);
+        let (write_seq, is_passed) = (write.seq, false);
+        self.apply.begin_install(Installation { write: write_seq, index, from, id, is_passed });
+        self.commit = index;
+        fx.push(Effect::Persist(write));
+    }
+
+    /// Tells the leader how far the log matches, once all writes so far are durable.
+    pub(crate) fn acknowledge_snapshot(&mut self, from: NodeId, id: TransferId, fx: &mut Effects) {
         let commit = self.commit;
         let Some(follower) = self.follower() else { return };
         follower.verified = follower.verified.max(commit);

@@ -18,9 +18,6 @@ pub struct DriverConfig {
     pub force_new_cluster: bool,
     /// Limits.
     pub limits: DriverLimits,
-    /// A bug that is planted in the driver, to test that the checks find it.
-    #[cfg(feature = "planted-bugs")]
-    pub planted: Option<super::Bug>,
 }
 
 impl DriverConfig {
@@ -31,8 +28,6 @@ impl DriverConfig {
             storage_id: None,
             force_new_cluster: false,
             limits: DriverLimits::default(),
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
     }
 

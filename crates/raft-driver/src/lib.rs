@@ -35,6 +35,7 @@ mod error;
 pub mod fetch_worker;
 mod force_new_cluster;
 pub mod log_worker;
+#[cfg(feature = "planted-bugs")]
 mod planted;
 pub mod queues;
 pub mod raft_worker;
@@ -366,8 +367,6 @@ impl<S: StateMachine> Workers<S> {
         let reader = log.reader();
         let unflushed = config.limits.unflushed_bytes;
         let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
-        #[cfg(feature = "planted-bugs")]
-        let log = log.with_planted_bug(config.planted);
         let workers = Workers {
             raft: RaftWorker::new(raft, &config.raft, config.storage_id),
             log,

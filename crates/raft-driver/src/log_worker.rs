@@ -13,17 +13,16 @@
 use std::sync::Arc;
 
 use raft_core::{
-    Entry, Event, HardState, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq,
+    Entry, Event, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq, planted,
 };
 use raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
 
 use crate::error::Fatal;
-use crate::planted::has_planted_bug;
 use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
 
 /// Owns the log store.
 pub struct LogWorker {
-    store: Box<dyn LogStore>,
+    pub(crate) store: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
     /// A write failed, so nothing more is written.
     has_failed: bool,
@@ -42,8 +41,6 @@ pub struct LogWorker {
     is_end_unrecorded: bool,
     /// The last commit index that was passed to [`LogStore::note_committed`].
     noted_commit: Index,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<super::Bug>,
 }
 
 impl LogWorker {
@@ -67,15 +64,7 @@ impl LogWorker {
             is_flush_requested: false,
             is_end_unrecorded: true,
             noted_commit: Index::ZERO,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
-    }
-
-    /// The same worker, with a bug that tests must find.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) fn with_planted_bug(self, planted: Option<super::Bug>) -> LogWorker {
-        LogWorker { planted, ..self }
     }
 
     /// Whether a run would do something.
@@ -143,10 +132,10 @@ impl LogWorker {
                     install = Some((seq, from, id, meta));
                     break;
                 }
-                WriteOp::HardState(hard_state) if has_planted_bug!(self, KeepsVoteInMemory) => {
-                    group.push(LogWrite::HardState(HardState { vote: None, ..hard_state }));
+                WriteOp::HardState(hard_state) => {
+                    planted!(KeepsVoteInMemory, let hard_state = planted::without_vote(hard_state));
+                    group.push(LogWrite::HardState(hard_state));
                 }
-                WriteOp::HardState(hard_state) => group.push(LogWrite::HardState(hard_state)),
                 WriteOp::Append(entries) => {
                     self.unflushed_bytes += entries.iter().map(Entry::size).sum::<u64>();
                     group.push(LogWrite::Append(entries));
@@ -181,15 +170,16 @@ impl LogWorker {
     /// Resets the log to begin after a received snapshot. The snapshot is promoted first, so that a
     /// snapshot always covers everything before the log.
     fn install(&mut self, from: NodeId, id: TransferId, meta: SnapshotMeta) -> Result<(), Fatal> {
-        let reset = [LogWrite::Reset(meta)];
-        if has_planted_bug!(self, ResetsLogFirst) {
-            self.write(&reset)?;
-        }
-        if let Err(error) = self.snapshots.promote(from, id) {
-            self.has_failed = true;
-            return Err(Fatal::Snapshots(error));
-        }
-        if has_planted_bug!(self, ResetsLogFirst) { Ok(()) } else { self.write(&reset) }
+        planted!(ResetsLogFirst, return self.reset_log_first(from, id, meta));
+        self.promote(from, id)?;
+        self.write(&[LogWrite::Reset(meta)])
+    }
+
+    /// Makes a received snapshot this node's newest one.
+    pub(crate) fn promote(&mut self, from: NodeId, id: TransferId) -> Result<(), Fatal> {
+        let promoted = self.snapshots.promote(from, id);
+        self.has_failed |= promoted.is_err();
+        promoted.map(drop).map_err(Fatal::Snapshots)
     }
 
     /// Passes the commit index to the log store, so that it is known after a restart even before
@@ -202,26 +192,13 @@ impl LogWorker {
         self.store.note_committed(self.noted_commit).map_err(|error| self.fail(error))
     }
 
-    fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+    pub(crate) fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
         self.is_end_unrecorded = true;
-        if has_planted_bug!(self, LogBeforeHardState) {
-            return self.write_hard_states_last(group);
-        }
+        planted!(LogBeforeHardState, return self.write_hard_states_last(group));
         self.store.write(group).map_err(|error| self.fail(error))
     }
 
-    /// Writes the hard states (term and vote) after the other writes. Used by a planted bug only.
-    fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
-        let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
-        let (hard_states, others): (Vec<_>, Vec<_>) =
-            group.iter().cloned().partition(is_hard_state);
-        for part in [others, hard_states].iter().filter(|part| !part.is_empty()) {
-            self.store.write(part).map_err(|error| self.fail(error))?;
-        }
-        Ok(())
-    }
-
-    fn fail(&mut self, error: StorageError) -> Fatal {
+    pub(crate) fn fail(&mut self, error: StorageError) -> Fatal {
         self.has_failed = true;
         Fatal::Log(error)
     }

@@ -1,46 +1,32 @@
-//! Bugs that are planted on purpose: the tests of whole clusters must find them. They exist only
-//! with the feature `planted-bugs`. Without it, `has_planted_bug!` is the constant `false`.
+//! The bugs that can be planted in the driver, and their code. Compiled only with the feature
+//! `planted-bugs`; see [`raft_core::plant`].
 
-/// Whether a bug is planted in this worker.
-#[cfg(feature = "planted-bugs")]
-macro_rules! has_planted_bug {
-    ($worker:expr, $bug:ident) => {
-        $worker.planted == Some($crate::Bug::$bug)
-    };
-}
+use raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
+use raft_storage::LogWrite;
 
-/// Whether a bug is planted: never.
-#[cfg(not(feature = "planted-bugs"))]
-macro_rules! has_planted_bug {
-    ($worker:expr, $bug:ident) => {
-        false
-    };
-}
-
-pub(crate) use has_planted_bug;
+use crate::error::Fatal;
+use crate::log_worker::LogWorker;
 
 /// A bug in the writes to the disks. Each copies a failure of a real system, or of a design for
 /// one; see `docs/known-failures.md`.
-#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Hard states (term and vote) are written after the entries that came with them. A crash in
     /// between leaves entries of a term that the node does not know (openraft, `io_ordering.md`).
     LogBeforeHardState,
-    /// A hard state is written without its vote. After a restart, the node may vote again in the same
-    /// term.
+    /// A hard state is written without its vote. After a restart, the node may vote again in the
+    /// same term.
     KeepsVoteInMemory,
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
     /// node's newest one.
     ResetsLogFirst,
 }
 
-#[cfg(feature = "planted-bugs")]
 impl Bug {
-    /// All of them, in the order of the table in `docs/known-failures.md`.
+    /// All bugs, in the order of the table in `docs/known-failures.md`.
     pub const ALL: &[Bug] = &[Bug::LogBeforeHardState, Bug::KeepsVoteInMemory, Bug::ResetsLogFirst];
 
-    /// Its name on a command line.
+    /// The name that selects the bug.
     pub fn name(self) -> &'static str {
         match self {
             Bug::LogBeforeHardState => "log-before-hard-state",
@@ -56,5 +42,34 @@ impl Bug {
             Bug::KeepsVoteInMemory => 31,
             Bug::ResetsLogFirst => 42,
         }
+    }
+}
+
+/// [`Bug::KeepsVoteInMemory`].
+pub(crate) fn without_vote(hard_state: HardState) -> HardState {
+    HardState { vote: None, ..hard_state }
+}
+
+impl LogWorker {
+    /// [`Bug::LogBeforeHardState`].
+    pub(crate) fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+        let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
+        let (hard_states, others): (Vec<_>, Vec<_>) =
+            group.iter().cloned().partition(is_hard_state);
+        for part in [others, hard_states].iter().filter(|part| !part.is_empty()) {
+            self.store.write(part).map_err(|error| self.fail(error))?;
+        }
+        Ok(())
+    }
+
+    /// [`Bug::ResetsLogFirst`].
+    pub(crate) fn reset_log_first(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        meta: SnapshotMeta,
+    ) -> Result<(), Fatal> {
+        self.write(&[LogWrite::Reset(meta)])?;
+        self.promote(from, id)
     }
 }

@@ -16,7 +16,6 @@ use crate::effect::{Effect, Effects, Ignored};
 use crate::invariant::invariant;
 use crate::membership::Membership;
 use crate::message::Body;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
 use crate::types::{HardState, Incarnation, NodeId, Position, Term, Time};
@@ -33,9 +32,6 @@ pub(crate) struct ElectionTimer {
     pub(crate) jitter: Jitter,
     /// The report that the leader's process has exited, until it is withdrawn.
     pub(crate) gone_leader: Option<GoneLeader>,
-    /// The last term in which a leader was known. Used by a planted bug only.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) remembered: Option<crate::Term>,
 }
 
 impl Raft {
@@ -55,6 +51,8 @@ impl Raft {
 
     /// Campaigns after the election timeout, unless this node is unfit to lead.
     pub(crate) fn campaign_if_healthy(&mut self, fx: &mut Effects) {
+        let pre_vote = self.config.pre_vote;
+        planted!(IgnoresHealthyLeader, let pre_vote = false);
         if self.disk_hangs() {
             // A node that cannot write cannot lead (docs/rules.md, rule 12).
             self.reset_election_timer();
@@ -63,7 +61,7 @@ impl Raft {
             // campaigns at the next timeout if there is still no leader.
             self.become_follower(None, fx);
             self.reset_election_timer();
-        } else if self.config.pre_vote && !has_planted_bug!(self.config, IgnoresHealthyLeader) {
+        } else if pre_vote {
             self.pre_campaign(fx);
         } else {
             self.campaign(false, fx);
@@ -98,11 +96,7 @@ impl Raft {
         let hard_state_write = self.log.writes().last_issued();
         self.role = Role::Candidate(Campaign { hard_state_write, ..Campaign::default() });
         let body = Body::Vote { last: self.log.summary().last(), transfer };
-        if has_planted_bug!(self.config, CandidateBeforeDurable) {
-            self.send_to_voters(body, Raft::send, fx);
-            self.count_own_vote(fx);
-            return;
-        }
+        planted!(CandidateBeforeDurable, return self.campaign_before_durable(body, fx));
         self.send_to_voters(body, Raft::send_durable, fx);
     }
 
@@ -114,13 +108,7 @@ impl Raft {
         if term > self.hard_state.term {
             self.outbox.clear();
         }
-        if has_planted_bug!(self.config, VoteBeforeTerm)
-            && term > self.hard_state.term
-            && vote.is_some()
-        {
-            let write = self.log.write_hard_state(self.now, HardState { vote, ..self.hard_state });
-            fx.push(Effect::Persist(write));
-        }
+        planted!(VoteBeforeTerm, self.write_vote_first(term, vote, fx));
         self.hard_state = HardState { term, vote };
         let write = self.log.write_hard_state(self.now, self.hard_state);
         fx.push(Effect::Persist(write));
@@ -129,8 +117,8 @@ impl Raft {
     /// Counts a candidate's own vote once its hard state is durable.
     pub(crate) fn count_own_vote(&mut self, fx: &mut Effects) {
         let Role::Candidate(campaign) = &mut self.role else { return };
-        let may_count = self.log.writes().is_persisted(campaign.hard_state_write)
-            || has_planted_bug!(self.config, CandidateBeforeDurable);
+        let may_count = self.log.writes().is_persisted(campaign.hard_state_write);
+        planted!(CandidateBeforeDurable, let may_count = true);
         if may_count && campaign.votes.insert(self.config.id, true).is_none() {
             self.count_votes(fx);
         }
@@ -155,18 +143,19 @@ impl Raft {
 
     /// Handles a RequestVote response.
     pub(crate) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
-        let is_persisted = |seq| {
-            self.log.writes().is_persisted(seq)
-                || has_planted_bug!(self.config, CandidateBeforeDurable)
+        let Role::Candidate(campaign) = &mut self.role else {
+            self.ignore(from, Ignored::Stale, fx);
+            return;
         };
-        match &mut self.role {
-            // The requests are not sent until the hard state is durable, so an earlier response
-            // cannot belong to this campaign.
-            Role::Candidate(campaign) if is_persisted(campaign.hard_state_write) => {
-                campaign.votes.entry(from).or_insert(granted);
-                self.count_votes(fx);
-            }
-            _ => self.ignore(from, Ignored::Stale, fx),
+        // The requests are not sent until the hard state is durable, so an earlier response cannot
+        // belong to this campaign.
+        let were_sent = self.log.writes().is_persisted(campaign.hard_state_write);
+        planted!(CandidateBeforeDurable, let were_sent = true);
+        if were_sent {
+            campaign.votes.entry(from).or_insert(granted);
+            self.count_votes(fx);
+        } else {
+            self.ignore(from, Ignored::Stale, fx);
         }
     }
 
@@ -181,7 +170,7 @@ impl Raft {
         }
     }
 
-    fn send_to_voters(
+    pub(crate) fn send_to_voters(
         &mut self,
         body: Body,
         send: impl Fn(&mut Raft, NodeId, Body, &mut Effects),
@@ -194,11 +183,9 @@ impl Raft {
 
     /// The membership whose voters decide elections: the last one in the log, committed or not.
     pub(crate) fn electorate(&self) -> &Membership {
-        let summary = self.log.summary();
-        if has_planted_bug!(self.config, ElectsByApplied) {
-            return summary.membership_at(self.apply.applied().max(summary.base().index));
-        }
-        summary.membership()
+        let membership = self.log.summary().membership();
+        planted!(ElectsByApplied, let membership = self.applied_membership());
+        membership
     }
 
     /// Counts the votes. A majority wins, and the campaign ends once a majority is out of reach.
@@ -278,15 +265,8 @@ impl Raft {
     /// Whether this node rejects candidates because it is the leader or hears from a healthy one. A
     /// follower also asks the caller to probe the leader's process immediately.
     fn rejects_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
-        if has_planted_bug!(self.config, IgnoresHealthyLeader) {
-            return false;
-        }
-        #[cfg(feature = "planted-bugs")]
-        if has_planted_bug!(self.config, RemembersDeadLeader)
-            && self.election.remembered == Some(self.hard_state.term)
-        {
-            return true;
-        }
+        planted!(IgnoresHealthyLeader, return false);
+        planted!(RemembersDeadLeader if self.remembers_leader(), return true);
         let rejects = match &self.role {
             Role::Leader(_) => true,
             Role::Follower(follower) => match follower.leader {

@@ -13,7 +13,6 @@ use std::collections::VecDeque;
 use crate::config::Limits;
 use crate::effect::{Write, WriteOp};
 use crate::entry::Entry;
-use crate::planted::has_planted_bug;
 use crate::types::{HardState, Index, NodeId, Time, TransferId, WriteSeq};
 
 pub use saved::{RestoreError, Saved};
@@ -31,8 +30,6 @@ pub(crate) struct Log {
     epoch: u64,
     /// Incremented when the current membership changes.
     membership_version: u64,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 impl Log {
@@ -45,17 +42,7 @@ impl Log {
             writes: PendingWrites::new(last),
             epoch: 0,
             membership_version: 0,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
-    }
-
-    /// The same log, with a planted bug.
-    #[cfg(feature = "planted-bugs")]
-    pub(crate) fn with_planted_bug(mut self, planted: Option<crate::Bug>) -> Log {
-        self.writes.planted = planted;
-        self.planted = planted;
-        self
     }
 
     pub(crate) fn summary(&self) -> &LogSummary {
@@ -97,30 +84,22 @@ impl Log {
         self.summary.check(&entries)?;
         let first = entries.first().map_or(self.last_index().next(), |entry| entry.index);
         let membership_before = self.summary.membership_index();
-        let old_membership = has_planted_bug!(self, KeepsReplacedMembership)
-            .then(|| self.summary.membership().clone());
         if first <= self.last_index() {
-            if !has_planted_bug!(self, CacheNotCut) {
-                self.cache.truncate(first);
-            }
             self.writes.clip(first);
             self.epoch += 1;
         }
-        for entry in &entries {
-            self.summary.append(entry)?;
-            if !has_planted_bug!(self, CacheNotCut) || self.cache.next() == entry.index {
-                self.cache.push(entry.clone());
-            }
-        }
-        if let Some(membership) = old_membership.filter(|_| self.summary.membership_index() < first)
-        {
-            self.summary.override_membership(membership);
-        }
+        self.extend_summary(&entries)?;
+        self.cache.append(first, &entries);
         if self.summary.membership_index() != membership_before || membership_before >= first {
             self.membership_version += 1;
         }
         let seq = self.writes.issue(now, Some(self.last_index()));
         Ok(Write { seq, op: WriteOp::Append(entries) })
+    }
+
+    fn extend_summary(&mut self, entries: &[Entry]) -> Result<(), BrokenLog> {
+        planted!(KeepsReplacedMembership, return self.summary.append_keeping_membership(entries));
+        entries.iter().try_for_each(|entry| self.summary.append(entry))
     }
 
     /// Removes the entries up to and including `index`.
@@ -144,12 +123,9 @@ impl Log {
         // Durable entries and writes after the snapshot belong to the old log. They must not count
         // for later entries.
         self.writes.clip(index);
-        let old_membership = has_planted_bug!(self, KeepsMembershipOverSnapshot)
-            .then(|| self.summary.membership().clone());
-        self.summary = LogSummary::new(meta.clone());
-        if let Some(membership) = old_membership {
-            self.summary.override_membership(membership);
-        }
+        let base = meta.clone();
+        planted!(KeepsMembershipOverSnapshot, let base = self.with_current_membership(base));
+        self.summary = LogSummary::new(base);
         self.cache = Cache::new(index.next());
         self.epoch += 1;
         self.membership_version += 1;
@@ -200,8 +176,6 @@ pub(crate) struct PendingWrites {
     persisted: WriteSeq,
     durable: Index,
     in_flight: VecDeque<PendingWrite>,
-    #[cfg(feature = "planted-bugs")]
-    planted: Option<crate::Bug>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -220,8 +194,6 @@ impl PendingWrites {
             persisted: WriteSeq(0),
             durable,
             in_flight: VecDeque::new(),
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
         }
     }
 
@@ -235,12 +207,10 @@ impl PendingWrites {
     /// Lowers the durable indexes below `first`, since the entries from `first` on are replaced.
     fn clip(&mut self, first: Index) {
         let end = first.prev();
-        if !has_planted_bug!(self, DurableStaysHigh) {
-            self.durable = self.durable.min(end);
-        }
-        if has_planted_bug!(self, UnclippedWrites) {
-            return;
-        }
+        let durable = self.durable.min(end);
+        planted!(DurableStaysHigh, let durable = self.durable);
+        self.durable = durable;
+        planted!(UnclippedWrites, return);
         for write in &mut self.in_flight {
             write.reaches = write.reaches.map(|index| index.min(end));
         }
@@ -329,7 +299,7 @@ impl Cache {
     }
 
     /// The index of the entry that comes next.
-    fn next(&self) -> Index {
+    pub(crate) fn next(&self) -> Index {
         Index(self.first.0 + self.entries.len() as u64)
     }
 
@@ -338,7 +308,14 @@ impl Cache {
         self.bytes
     }
 
-    fn push(&mut self, entry: Entry) {
+    /// Appends entries, which replace all entries from `first` on.
+    fn append(&mut self, first: Index, entries: &[Entry]) {
+        planted!(CacheNotCut, return self.append_without_truncating(entries));
+        self.truncate(first);
+        entries.iter().for_each(|entry| self.push(entry.clone()));
+    }
+
+    pub(crate) fn push(&mut self, entry: Entry) {
         assert_eq!(entry.index, self.next(), "the cache holds consecutive entries");
         self.bytes += entry.size();
         self.entries.push_back(entry);

@@ -47,7 +47,7 @@ pub struct LogSummary {
     last: Index,
     /// First index and term of each run, ascending in both.
     runs: Vec<(Index, Term)>,
-    history: History,
+    pub(crate) history: History,
     sizes: LogSizes,
 }
 
@@ -256,11 +256,6 @@ impl LogSummary {
         Ok(())
     }
 
-    /// Replaces the current membership. Used by planted bugs only.
-    pub(crate) fn override_membership(&mut self, membership: Membership) {
-        self.history.override_membership(membership);
-    }
-
     /// Removes the entries from `first` on.
     ///
     /// # Panics
@@ -325,7 +320,7 @@ fn membership_of(entry: &Entry) -> Result<Option<Membership>, BrokenLog> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct History {
     /// Never empty.
-    list: Vec<(Index, Membership)>,
+    pub(crate) list: Vec<(Index, Membership)>,
 }
 
 impl History {
@@ -342,13 +337,6 @@ impl History {
     pub(crate) fn truncate(&mut self, first: Index) {
         assert!(first > self.list[0].0, "the start of the log is never replaced");
         self.list.retain(|(index, _)| *index < first);
-    }
-
-    /// Replaces the current membership. Used by planted bugs only.
-    pub(crate) fn override_membership(&mut self, membership: Membership) {
-        if let Some((_, current)) = self.list.last_mut() {
-            *current = membership;
-        }
     }
 
     /// Makes the log begin after `base`.

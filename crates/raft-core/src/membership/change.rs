@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::{Leave, Member, Membership};
 use crate::effect::{Effect, Effects, Rejection, Reply, StepDownReason, StopReason};
 use crate::entry::EntryKind;
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{NodeId, Position, Ticket};
@@ -125,19 +124,15 @@ impl Raft {
         if current.is_joint() && *change != Change::LeaveJoint {
             return Err(Rejection::InvalidChange(InvalidChange::Joint));
         }
-        let leaves_early =
-            *change == Change::LeaveJoint && has_planted_bug!(self.config, LeavesUncommittedJoint);
         let is_committed = self.commit >= self.log.summary().membership_index();
-        let knows_commits =
-            self.has_committed_in_term() || has_planted_bug!(self.config, ChangesBeforeOwnTerm);
-        let may_change = is_committed && knows_commits;
-        if !may_change && !leaves_early {
+        let may_change = is_committed && self.has_committed_in_term();
+        planted!(ChangesBeforeOwnTerm, let may_change = is_committed);
+        planted!(LeavesUncommittedJoint if *change == Change::LeaveJoint, let may_change = true);
+        if !may_change {
             return Err(Rejection::ChangeInProgress);
         }
         let next = current.changed(change).map_err(Rejection::InvalidChange)?;
-        if has_planted_bug!(self.config, NoJointPhase) && next.is_joint() {
-            return next.changed(&Change::LeaveJoint).map_err(Rejection::InvalidChange);
-        }
+        planted!(NoJointPhase if next.is_joint(), return planted::skip_joint_phase(&next));
         Ok(next)
     }
 
@@ -145,11 +140,9 @@ impl Raft {
     /// down.
     fn leave_joint(&mut self, fx: &mut Effects) {
         let membership = self.log.summary().membership();
-        let began_in = self.log.summary().term_at(self.log.summary().membership_index());
-        let is_mine = began_in == Some(self.hard_state.term);
+        planted!(OnlyBeginnerLeavesJoint if !self.has_appended_membership(), return);
         if membership.is_joint()
             && membership.leave == Leave::Auto
-            && (is_mine || !has_planted_bug!(self.config, OnlyBeginnerLeavesJoint))
             && let Ok(next) = self.next_membership(&Change::LeaveJoint)
         {
             self.append_membership(&next, fx);
@@ -159,9 +152,7 @@ impl Raft {
     /// Acts on a committed membership: leaves a joint phase, steps down if this leader is no longer
     /// a voter, and stops this node if it was removed.
     pub(crate) fn act_on_committed_membership(&mut self, fx: &mut Effects) {
-        if has_planted_bug!(self.config, LeavesUncommittedJoint) {
-            self.leave_joint(fx);
-        }
+        planted!(LeavesUncommittedJoint, self.leave_joint(fx));
         if self.commit < self.log.summary().membership_index() {
             return;
         }
@@ -174,8 +165,8 @@ impl Raft {
         }
         let is_voter = membership.is_voter(own);
         let is_removed = membership.removed.contains(&own);
-        let stays = has_planted_bug!(self.config, RemovedLeaderStays);
-        if !is_voter && !stays && matches!(self.role, Role::Leader(_)) {
+        planted!(RemovedLeaderStays, let is_voter = true);
+        if !is_voter && matches!(self.role, Role::Leader(_)) {
             self.transfer_at_once(fx);
             self.step_down(StepDownReason::NotVoter, fx);
         }

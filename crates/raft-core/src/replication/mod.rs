@@ -18,7 +18,6 @@ use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::invariant::invariant;
 use crate::message::{Body, Round};
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::status::PeerState;
@@ -163,20 +162,24 @@ impl Raft {
             }
             SendMode::Replicate(_) => false,
         };
-        let is_unknown = peer.matched == Index::ZERO;
         if peer.next < self.log.summary().first_index() {
-            if has_planted_bug!(self.config, NoSnapshotForUnknown) && is_unknown {
-                return Need::Nothing;
-            }
+            planted!(NoSnapshotForUnknown if peer.matched == Index::ZERO, return Need::Nothing);
             if peer.can_install() { Need::Snapshot } else { Need::Nothing }
         } else if peer.fetch.is_some() {
             Need::Nothing
         } else if probing && peer.next > last {
             Need::Empty
-        } else if self.config.fetches_durable() && peer.next <= self.log.writes().durable() {
-            Need::Fetch(last.min(self.log.writes().durable()))
-        } else if peer.next < self.log.cache().first() {
-            Need::Fetch(last.min(self.log.cache().first().prev()))
+        } else {
+            self.source_of(peer.next, last)
+        }
+    }
+
+    /// Whether the entries from `next` to `last` come from the cache or from disk.
+    fn source_of(&self, next: Index, last: Index) -> Need {
+        planted!(_ if self.fetches_durable(next), return Need::Fetch(self.durable_up_to(last)));
+        let first_cached = self.log.cache().first();
+        if next < first_cached {
+            Need::Fetch(last.min(first_cached.prev()))
         } else {
             Need::Entries(last)
         }
@@ -271,12 +274,8 @@ impl Raft {
             self.on_fetched_for_state(entries, fx);
             return;
         }
-        let is_outdated =
-            epoch != self.log.epoch() && !has_planted_bug!(self.config, FetchUnchecked);
-        #[cfg(feature = "planted-bugs")]
-        if has_planted_bug!(self.config, FetchUnchecked) {
-            self.accept_any_fetch(entries.as_deref());
-        }
+        let is_outdated = epoch != self.log.epoch();
+        planted!(FetchUnchecked, let (id, is_outdated) = (self.misdirect(id, &entries), false));
         let Some((node, peer)) = self.peer_of_fetch(id) else {
             fx.push(Effect::Ignored { from: None, reason: Ignored::Stale });
             return;
@@ -307,9 +306,7 @@ impl Raft {
     /// Whether these entries are in this log and begin at `first`.
     pub(crate) fn are_in_log(&self, first: Option<Index>, entries: &[Entry]) -> bool {
         let begins = entries.first().map(|entry| entry.index);
-        if has_planted_bug!(self.config, FetchUnchecked) {
-            return begins == first;
-        }
+        planted!(FetchUnchecked, return begins == first);
         begins == first
             && entries.windows(2).all(|pair| pair[1].index == pair[0].index.next())
             && entries.iter().all(|entry| self.log.summary().holds(entry.position()))
@@ -319,29 +316,9 @@ impl Raft {
     fn peer_of_fetch(&mut self, id: u64) -> Option<(NodeId, &mut Progress)> {
         let Role::Leader(leader) = &mut self.role else { return None };
         let mut peers = leader.peers.iter_mut();
-        let is_any = has_planted_bug!(self.config, FetchUnchecked);
         peers
-            .find(|(_, peer)| peer.fetch.is_some_and(|fetch| fetch.id == id || is_any))
+            .find(|(_, peer)| peer.fetch.is_some_and(|fetch| fetch.id == id))
             .map(|(node, peer)| (*node, peer))
-    }
-
-    /// Makes any peer with a fetch accept these entries, even if it needs others. Used by a planted
-    /// bug only.
-    #[cfg(feature = "planted-bugs")]
-    fn accept_any_fetch(&mut self, entries: Option<&[Entry]>) {
-        let Some(begins) = entries.and_then(|entries| entries.first()).map(|entry| entry.index)
-        else {
-            return;
-        };
-        let is_in_log = self.log.summary().term_at(begins.prev()).is_some();
-        if let Some((_, peer)) = self.peer_of_fetch(0)
-            && let Some(fetch) = &mut peer.fetch
-            && is_in_log
-            && begins > peer.matched
-        {
-            fetch.first = begins;
-            peer.next = begins;
-        }
     }
 
     /// A peer's progress, if this node is the leader and knows the peer.
@@ -355,9 +332,8 @@ impl Raft {
     /// Handles a follower's acknowledgement that all entries up to `matched` are durable.
     pub(crate) fn on_append_accepted(&mut self, from: NodeId, matched: Index, fx: &mut Effects) {
         let last = self.log.last_index();
-        let claims_all = has_planted_bug!(self.config, AcknowledgesAllSent);
+        planted!(AcknowledgesAllSent, let matched = matched.max(self.last_sent_to(from)));
         match self.peer(from) {
-            Some((_, peer)) if claims_all => peer.acknowledge(matched.max(peer.next.prev())),
             Some((_, peer)) if matched <= last => peer.acknowledge(matched),
             Some(_) => self.ignore(from, Ignored::Malformed, fx),
             None => self.ignore(from, Ignored::WrongRole, fx),
@@ -405,18 +381,14 @@ impl Raft {
         fx: &mut Effects,
     ) {
         let last = self.log.last_index();
-        let by_term_alone = has_planted_bug!(self.config, SnapshotAckByTermAlone);
         let Some((_, peer)) = self.peer(from) else {
             self.ignore(from, Ignored::WrongRole, fx);
             return;
         };
         // The reported health may be outdated, since the peer may be replacing its state now.
         peer.health.take_if(|health| *health < Health::StateHangs);
-        let (is_current, matched) = match &peer.mode {
-            SendMode::Snapshot { index, .. } if by_term_alone => (true, matched.max(*index)),
-            SendMode::Snapshot { id: current, .. } => (*current == id, matched),
-            SendMode::Probe { .. } | SendMode::Replicate(_) => (false, matched),
-        };
+        let is_current = matches!(peer.mode, SendMode::Snapshot { id: sent, .. } if sent == id);
+        planted!(SnapshotAckByTermAlone, let (is_current, matched) = peer.accept_any_ack(matched));
         if matched > last {
             self.ignore(from, Ignored::Malformed, fx);
         } else if is_current {
@@ -622,11 +594,10 @@ impl Raft {
 
     /// The members that are catching up and not away, each with the first entry that it may need.
     fn catching_up(&self) -> impl Iterator<Item = (NodeId, Index)> {
-        let keeps_none = has_planted_bug!(self.config, KeepsNothingForSnapshots);
+        let retains = self.config.limits.catch_up_bytes > 0;
+        planted!(KeepsNothingForSnapshots, let retains = false);
         let peers = match &self.role {
-            Role::Leader(leader) if self.config.limits.catch_up_bytes > 0 && !keeps_none => {
-                Some(&leader.peers)
-            }
+            Role::Leader(leader) if retains => Some(&leader.peers),
             _ => None,
         };
         let away = self.config.election_timeout * AWAY_TIMEOUTS;

@@ -4,7 +4,6 @@ use crate::effect::{Effect, Effects, Ignored, StopReason};
 use crate::entry::Entry;
 use crate::log::BrokenLog;
 use crate::message::{Body, Round};
-use crate::planted::has_planted_bug;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId, Position};
 
@@ -35,7 +34,7 @@ impl Raft {
             fx.push(Effect::Ignored { from: Some(from), reason: Ignored::StateIsSlow });
             return;
         }
-        let issued = self.log.writes().last_issued();
+        planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
         if let Err(reason) = self.append_new(entries, fx) {
             fx.push(reason.into_effect(from));
             return;
@@ -43,9 +42,7 @@ impl Raft {
         let Some(follower) = self.follower() else { return };
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
-        // Beyond the verified prefix, the log may have a tail from an earlier term, to which the
-        // leader's commit index does not apply.
-        self.commit = self.commit.max(commit.min(self.may_commit_to(verified)));
+        self.follow_commit(commit, verified);
         // `send_durable` holds the response until all writes so far are durable, so the leader
         // never counts an entry that this node could lose.
         //
@@ -53,11 +50,6 @@ impl Raft {
         // Otherwise an acknowledged entry can be lost: this node adopts term 2, acknowledges
         // entries that it already had, crashes, and restarts in term 1. It then accepts a delayed
         // append from the leader of term 1, which replaces those entries.
-        let is_new = self.log.writes().last_issued() > issued;
-        if has_planted_bug!(self.config, EarlyAcknowledgement) && !is_new {
-            self.send(from, Body::AppendAccepted { matched: verified }, fx);
-            return;
-        }
         self.send_durable(from, Body::AppendAccepted { matched: verified }, fx);
     }
 
@@ -74,7 +66,7 @@ impl Raft {
         let Some(follower) = self.follower() else { return };
         let verified = follower.verified;
         self.snapshots.keep_log_from = keep_log_from;
-        self.commit = self.commit.max(commit.min(self.may_commit_to(verified)));
+        self.follow_commit(commit, verified);
         let (health, applied) = (self.health(), self.apply.applied());
         self.send(from, Body::HeartbeatAck { round, verified, health, applied }, fx);
         self.resend_read(fx);
@@ -95,20 +87,14 @@ impl Raft {
     /// (Leader Completeness, Raft paper, section 5.4), so a `prev` that was purged here is no
     /// conflict.
     fn agrees_at(&self, prev: Position) -> bool {
-        if has_planted_bug!(self.config, CompactedIsConflict) {
-            let is_compacted = prev.index <= self.log.summary().base().index;
-            return prev == Position::ZERO || (!is_compacted && self.log.summary().holds(prev));
-        }
+        planted!(CompactedIsConflict, return self.agrees_unless_compacted(prev));
         prev.index < self.commit || self.log.summary().holds(prev)
     }
 
-    /// The last index that this node may commit because of the leader's commit index.
-    fn may_commit_to(&self, verified: Index) -> Index {
-        if has_planted_bug!(self.config, CommitsUnverified) {
-            self.log.last_index()
-        } else {
-            verified
-        }
+    /// Whether this entry is in the log, or was purged from it.
+    pub(crate) fn has_entry(&self, entry: &Entry) -> bool {
+        let summary = self.log.summary();
+        entry.index <= summary.base().index || summary.holds(entry.position())
     }
 
     /// Checks for errors that no correct leader makes.
@@ -127,19 +113,16 @@ impl Raft {
     /// Appends the entries that the log does not have yet. Only a conflict truncates the log: a
     /// delayed append must not remove later entries.
     fn append_new(&mut self, mut entries: Vec<Entry>, fx: &mut Effects) -> Result<(), BadAppend> {
-        let summary = self.log.summary();
-        let has_bug = has_planted_bug!(self.config, AppendEndsLog);
-        let known = |entry: &Entry| match has_bug {
-            true => entry.index <= self.commit,
-            false => entry.index <= summary.base().index || summary.holds(entry.position()),
-        };
-        let new_from = entries.iter().position(|entry| !known(entry)).unwrap_or(entries.len());
+        let new_from = entries.iter().take_while(|entry| self.has_entry(entry)).count();
+        planted!(AppendEndsLog, let new_from = entries.partition_point(|e| e.index <= self.commit));
         entries.drain(..new_from);
         let Some(first) = entries.first() else { return Ok(()) };
         // Committed entries, and those that this leader sent in this term, are never replaced. A
         // leader that tries breaks the protocol.
         let verified = self.follower().map_or(Index::ZERO, |follower| follower.verified);
-        if first.index <= self.commit.max(verified) && !has_bug {
+        let protected = self.commit.max(verified);
+        planted!(AppendEndsLog, let protected = Index::ZERO);
+        if first.index <= protected {
             return Err(BadAppend::Malformed);
         }
         let write = self.log.append(self.now, entries).map_err(|broken| match broken {

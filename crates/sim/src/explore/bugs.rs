@@ -80,7 +80,7 @@ impl BugCase {
 
 /// Explores a scenario with a bug, while the assertions of the core are ignored.
 pub fn explore_with(bug: Bug, scenario: Scenario, max_states: u64) -> Outcome {
-    let scenario = Scenario { planted: Some(bug), ..scenario };
+    let _planted = raft_core::plant(bug.name());
     let (outcome, _) = count_broken_invariants(|| search::explore(&scenario, max_states));
     outcome
 }

@@ -40,9 +40,6 @@ pub struct Scenario {
     pub opening: Vec<OpeningStep>,
     /// The bounds of the search.
     pub bounds: Bounds,
-    /// A planted bug of the core.
-    #[cfg(feature = "planted-bugs")]
-    pub planted: Option<raft_core::Bug>,
     /// Whether the core reads durable entries from the disk for its peers, even if they are in
     /// memory.
     #[cfg(feature = "planted-bugs")]
@@ -64,8 +61,6 @@ impl Scenario {
             cut: None,
             opening: Vec::new(),
             bounds,
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
             #[cfg(feature = "planted-bugs")]
             fetches_durable: false,
         }
@@ -179,10 +174,6 @@ impl Scenario {
         Config {
             pre_vote: self.pre_vote,
             limits: self.limits.clone(),
-            #[cfg(feature = "planted-bugs")]
-            planted: self.planted,
-            #[cfg(feature = "planted-bugs")]
-            fetches_durable: self.fetches_durable,
             ..Config::new(id, Incarnation(1))
         }
     }

@@ -52,6 +52,14 @@ struct Origin {
 
 /// Visits all states of a scenario, up to `max_states`.
 pub fn explore(scenario: &Scenario, max_states: u64) -> Outcome {
+    #[cfg(feature = "planted-bugs")]
+    if scenario.fetches_durable {
+        return raft_core::with_durable_fetches(|| search_all(scenario, max_states));
+    }
+    search_all(scenario, max_states)
+}
+
+fn search_all(scenario: &Scenario, max_states: u64) -> Outcome {
     let mut search = Search {
         model: Model::new(scenario.clone()),
         seen: Table::default(),

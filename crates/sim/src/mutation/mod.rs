@@ -69,22 +69,6 @@ impl Mutation {
             Bug::Transport(bug) => bug.row(),
         }
     }
-
-    /// The bug, if it is in the core.
-    pub fn in_core(&self) -> Option<raft_core::Bug> {
-        match self.bug {
-            Bug::Core(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    /// The bug, if it is in the driver.
-    pub fn in_driver(&self) -> Option<raft_driver::Bug> {
-        match self.bug {
-            Bug::Driver(bug) => Some(bug),
-            _ => None,
-        }
-    }
 }
 
 impl fmt::Display for Mutation {

@@ -33,8 +33,6 @@ use raft_net::Frame;
 use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
 use crate::admin::{AdminRequest, AdminResponse};
-#[cfg(feature = "planted-bugs")]
-use crate::mutation::Mutation;
 use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
 use observed::{DurableIndex, ObservedLog, ObservedMachine};
 
@@ -63,9 +61,6 @@ pub struct ProcessConfig {
     pub watch_limits: Option<WatchConfig>,
     /// The retention of auto-compaction on the leader. With `None`, only clients compact.
     pub auto_compaction: Option<AutoCompaction>,
-    /// The bug that is planted in this process, if any.
-    #[cfg(feature = "planted-bugs")]
-    pub mutation: Option<&'static Mutation>,
 }
 
 /// The result of starting a process.
@@ -411,11 +406,6 @@ fn open(
     let log = ObservedLog::new(Box::new(log), observations.clone(), durable, snapshots.clone());
     let mut driver_config = config.driver.clone();
     driver_config.storage_id = Some(storage_id);
-    #[cfg(feature = "planted-bugs")]
-    {
-        driver_config.planted = config.mutation.and_then(Mutation::in_driver);
-        driver_config.raft.planted = config.mutation.and_then(Mutation::in_core);
-    }
     let stores = Stores { log: Box::new(log), machine, snapshots };
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
     let (leases, limits) =

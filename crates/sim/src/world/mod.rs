@@ -95,8 +95,6 @@ pub fn faults(seed: u64, options: &Options) -> Vec<u32> {
 
 /// The whole state of a run.
 struct World {
-    #[cfg(feature = "planted-bugs")]
-    mutation: Option<&'static crate::mutation::Mutation>,
     setup: Setup,
     rng: Rng,
     now: Time,
@@ -241,8 +239,6 @@ impl World {
             number => rng.fork("shaken").fork_number(number),
         };
         World {
-            #[cfg(feature = "planted-bugs")]
-            mutation: options.mutation,
             network: Network::new(setup.network.clone(), variant.fork("network")),
             clients: Clients::new(&rng.fork("clients"), setup.clients, setup.mix),
             leases: LeaseHolder::new(rng.fork("leases")),

@@ -200,8 +200,6 @@ impl World {
             lease_timing: self.setup.lease_timing,
             watch_limits: self.setup.watch_limits,
             auto_compaction: self.setup.auto_compaction,
-            #[cfg(feature = "planted-bugs")]
-            mutation: self.mutation,
         };
         let clock_time = node.clock.local_time(self.now);
         let Booted { recovered_log, observations, process } =

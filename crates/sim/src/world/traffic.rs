@@ -10,7 +10,7 @@ use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::faults::Trigger;
 #[cfg(feature = "planted-bugs")]
-use crate::mutation::{Bug, TransportBug};
+use crate::mutation::TransportBug;
 use crate::network::{Delivery, Lane};
 use crate::node::CLUSTER;
 use crate::report::Failure;
@@ -356,8 +356,7 @@ impl World {
     /// Whether [`TransportBug::KeepsNoRecords`] is planted.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn has_bug_keeps_no_records(&self) -> bool {
-        let keeps_none = Bug::Transport(TransportBug::KeepsNoRecords);
-        self.mutation.is_some_and(|mutation| mutation.bug == keeps_none)
+        raft_core::is_planted(TransportBug::KeepsNoRecords.name())
     }
 
     /// Always `false`.
