@@ -7,10 +7,10 @@
 use std::fmt;
 
 use crate::entry::Entry;
-use crate::log::SnapshotMeta;
-use crate::membership::Membership;
+use crate::log::Write;
+use crate::membership::{InvalidChange, Membership};
 use crate::message::Message;
-use crate::types::{HardState, Index, NodeId, Position, Term, Ticket, TransferId, WriteSeq};
+use crate::types::{Index, NodeId, Position, Term, Ticket, TransferId};
 
 /// Something that the caller may do now.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -115,38 +115,6 @@ pub enum Effect {
     Stop(StopReason),
 }
 
-/// A write in the ordered stream of writes to the log's disk.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Write {
-    /// The sequence number. Numbers are consecutive.
-    pub seq: WriteSeq,
-    /// What to write.
-    pub op: WriteOp,
-}
-
-/// What a [`Write`] does.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum WriteOp {
-    /// Replace the hard state.
-    HardState(HardState),
-    /// Append consecutive entries, at least one. They replace all entries from the first one's
-    /// index on.
-    Append(Vec<Entry>),
-    /// Remove the entries up to and including this position. A complete snapshot and the durable
-    /// state cover them.
-    Purge(SnapshotMeta),
-    /// Make a received snapshot this node's newest one, then reset the log to begin after it
-    /// (docs/rules.md, rule 9). The state is replaced later, with [`Effect::ApplySnapshot`].
-    Install {
-        /// The sender of the snapshot.
-        from: NodeId,
-        /// The transfer.
-        id: TransferId,
-        /// What the snapshot covers. This write leaves the log empty and the hard state unchanged.
-        meta: SnapshotMeta,
-    },
-}
-
 /// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reply {
@@ -190,8 +158,6 @@ pub enum Rejection {
     /// to it is only delayed.
     TransferTimedOut,
 }
-
-pub use crate::membership::InvalidChange;
 
 /// A node's role, without its details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -337,23 +303,6 @@ impl fmt::Display for Reply {
                 write!(f, "rejected: {reason}, leader {leader}")
             }
             Reply::Rejected { reason, leader: None } => write!(f, "rejected: {reason}"),
-        }
-    }
-}
-
-impl fmt::Display for WriteOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            WriteOp::HardState(hard_state) => write!(f, "hard state {hard_state}"),
-            WriteOp::Append(entries) => {
-                f.write_str("append [")?;
-                for (i, entry) in entries.iter().enumerate() {
-                    write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
-                }
-                f.write_str("]")
-            }
-            WriteOp::Purge(meta) => write!(f, "purge through {}", meta.position),
-            WriteOp::Install { from, id, meta } => write!(f, "install {meta} from {from} id {id}"),
         }
     }
 }

@@ -5,11 +5,10 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::entry::Entry;
+use crate::log::SnapshotMeta;
 use crate::membership::Change;
 use crate::message::Message;
 use crate::types::{Incarnation, Index, NodeId, RequestId, Term, Ticket, TransferId, WriteSeq};
-
-pub use crate::log::SnapshotMeta;
 
 /// Something that happened to a node.
 ///

@@ -1,7 +1,6 @@
 //! The leader: its state, proposals, and stepping down.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -101,77 +100,6 @@ impl Raft {
             }
         }
         leader.peers_version = self.log.membership_version();
-    }
-
-    /// The latest time at or after which every member of some quorum has responded. The leader
-    /// counts itself if it has a vote.
-    fn quorum_contact(&self, leader: &Leader) -> Time {
-        let contact = |id: NodeId| match leader.peers.get(&id) {
-            Some(peer) => peer.contact.0,
-            None if id == self.config.id => Time::NEVER.0,
-            None => 0,
-        };
-        Time(self.log.summary().membership().reached(contact))
-    }
-
-    /// When the leader steps down unless a quorum responds.
-    pub(crate) fn quorum_deadline(&self, leader: &Leader) -> Time {
-        self.quorum_contact(leader).after(self.config.election_timeout)
-    }
-
-    /// When the leader steps down unless its disk completes a write. [`Time::NEVER`] if no other
-    /// node can lead.
-    fn disk_step_down_at(&self) -> Time {
-        let is_alone = self.log.summary().membership().has_quorum(|id| id == self.config.id);
-        if is_alone { Time::NEVER } else { self.disk_deadline() }
-    }
-
-    /// When the disk counts as hung unless it completes a write: two election timeouts after the
-    /// oldest in-flight write was issued.
-    fn disk_deadline(&self) -> Time {
-        let timeout: Duration = self.config.election_timeout * 2;
-        self.log.writes().oldest_issued_at().map_or(Time::NEVER, |issued| issued.after(timeout))
-    }
-
-    /// Whether the disk is hung. Such a node should not lead (docs/rules.md, rule 12).
-    pub(crate) fn disk_hangs(&self) -> bool {
-        self.disk_deadline() <= self.now
-    }
-
-    pub(crate) fn leader_wakeup(&self, leader: &Leader) -> Time {
-        let quorum_deadline = self.quorum_deadline(leader);
-        let removals = leader.peers.values().filter_map(|peer| peer.removal.as_ref());
-        let removal = removals.map(|removal| removal.deadline).min().unwrap_or(Time::NEVER);
-        let timers = [self.disk_step_down_at(), removal, self.reads_wakeup(&leader.reads)];
-        timers.into_iter().fold(leader.heartbeat_at.min(quorum_deadline), Time::min)
-    }
-
-    /// Fires the leader's timers: check-quorum, hung disk, removed peers and heartbeats. Each
-    /// heartbeat also checks whether a healthier peer should lead.
-    pub(crate) fn leader_on_wakeup(&mut self, fx: &mut Effects) {
-        let now = self.now;
-        let Role::Leader(leader) = &self.role else { return };
-        let quorum_deadline = self.quorum_deadline(leader);
-        if quorum_deadline <= now {
-            // Check-quorum (thesis, section 6.2). Clients should find another leader, and followers
-            // must not reject votes because of a leader that cannot commit.
-            self.step_down(StepDownReason::QuorumLost, fx);
-            return;
-        }
-        if self.disk_step_down_at() <= now {
-            self.transfer_at_once(fx);
-            self.step_down(StepDownReason::DiskHangs, fx);
-            return;
-        }
-        let Role::Leader(leader) = &mut self.role else { return };
-        leader.peers.retain(|_, peer| peer.removal.as_ref().is_none_or(|r| r.deadline > now));
-        if leader.heartbeat_at <= now {
-            leader.heartbeat_at = now.after(self.config.heartbeat_interval);
-            leader.reads.forget_quorum();
-            self.broadcast_heartbeat(fx);
-            self.transfer_if_unhealthy(fx);
-        }
-        self.retry_read_round(fx);
     }
 
     /// Steps down and becomes a follower in the same term.

@@ -17,7 +17,20 @@
 //! [`Event::Persisted`] reports the write. The caller must perform writes in order, and must report
 //! a write only once it and all earlier writes are on stable storage.
 //!
-//! Start reading at [`Raft::step`] in `raft.rs`.
+//! Start reading at [`Raft::step`] in `raft.rs`. Each topic adds its own methods to [`Raft`]:
+//!
+//! | Topic | Source |
+//! |---|---|
+//! | leader election, pre-vote, leadership transfer | `election/` |
+//! | log replication and flow control | `replication/` |
+//! | the commit rule | `commit.rs` |
+//! | election timeout, heartbeats, check-quorum | `timers.rs` |
+//! | linearizable reads (ReadIndex) | `reads.rs` |
+//! | membership changes | `reconfiguration.rs`, `membership/` |
+//! | snapshots and log compaction | `snapshot.rs` |
+//!
+//! Lines that start with `planted!` are deliberate bugs for the simulator to catch. They expand to
+//! nothing in a normal build, so skip them when you read.
 
 #[macro_use]
 mod bug_switch;
@@ -39,30 +52,31 @@ mod normalize;
 mod planted;
 mod raft;
 mod reads;
+mod reconfiguration;
 mod replication;
 mod role;
-pub mod safety;
 mod snapshot;
 mod status;
+#[cfg(feature = "testing")]
+pub mod testing;
+mod timers;
 mod types;
 
 #[cfg(feature = "planted-bugs")]
 pub use bug_switch::{PlantGuard, is_planted, plant};
 pub use config::{Config, InvalidConfig, Limits};
 pub use effect::{
-    Effect, Effects, Ignored, Rejection, Reply, RoleName, StepDownReason, StopReason, Write,
-    WriteOp,
+    Effect, Effects, Ignored, Rejection, Reply, RoleName, StepDownReason, StopReason,
 };
-pub use election::Health;
 pub use entry::{Entry, EntryKind};
 pub use event::{Delivery, Event, Proposal};
 #[cfg(feature = "planted-bugs")]
 pub use invariant::count_broken_invariants;
-pub use log::{BrokenLog, LogSizes, LogSummary, RestoreError, Saved, SnapshotMeta};
+pub use log::{BrokenLog, LogSizes, LogSummary, RestoreError, Saved, SnapshotMeta, Write, WriteOp};
 pub use membership::{
     Change, InvalidChange, Leave, Member, Membership, MembershipDecodeError, Step, quorum,
 };
-pub use message::{Body, Message, Round};
+pub use message::{Body, Health, Message, Round};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Bug, with_durable_fetches};
 pub use raft::Raft;

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use crate::election::Health;
 use crate::entry::Entry;
 use crate::types::{Index, NodeId, Position, RequestId, Term, TransferId};
 
@@ -34,6 +33,28 @@ pub struct Round(pub u64);
 impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "r{}", self.0)
+    }
+}
+
+/// Whether a node is fit to lead. Greater is worse.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Health {
+    /// Fit to lead.
+    #[default]
+    Healthy,
+    /// The newest snapshot is unreadable, so the node cannot help a member that needs one.
+    SnapshotUnreadable,
+    /// The state machine is hung, so the node completes no writes or linearizable reads.
+    StateHangs,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Health::Healthy => "healthy",
+            Health::SnapshotUnreadable => "snapshot unreadable",
+            Health::StateHangs => "state hangs",
+        })
     }
 }
 

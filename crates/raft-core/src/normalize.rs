@@ -3,10 +3,10 @@
 //! Two [`Raft`] values are equivalent if they differ only in times and write sequence numbers. Such
 //! nodes behave the same, except that their timers fire at different times.
 
-use crate::election::Jitter;
 use crate::raft::Raft;
 use crate::replication::{Progress, SendMode};
 use crate::role::Role;
+use crate::timers::Jitter;
 use crate::types::{Time, WriteSeq};
 
 impl Raft {

@@ -8,13 +8,14 @@ use std::collections::VecDeque;
 use crate::apply::ApplyCursor;
 use crate::config::Config;
 use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, RoleName};
-use crate::election::{ElectionTimer, Jitter, Transfer};
+use crate::election::Transfer;
 use crate::event::Event;
 use crate::invariant::invariant;
 use crate::log::{Log, RestoreError, Saved};
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
 use crate::snapshot::Snapshots;
+use crate::timers::{ElectionTimer, Jitter};
 use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
 
 /// The protocol state of one node. It is a value: it can be cloned, compared and hashed.
@@ -127,23 +128,6 @@ impl Raft {
         self.after_event(effects);
         self.report_changes(&before, effects);
         self.assert_invariants();
-    }
-
-    /// When to deliver the next [`Event::Wakeup`], or [`Time::NEVER`] if no timer is set.
-    ///
-    /// There are no ticks: each role knows its next deadline, and timers fire only in `Wakeup`.
-    /// After a process pause, the caller can therefore drain its inbox before the node draws any
-    /// conclusion from the silence (docs/rules.md, rule 14).
-    pub fn next_wakeup(&self) -> Time {
-        let role = match &self.role {
-            Role::Leader(leader) => self.leader_wakeup(leader),
-            Role::Follower(follower) if follower.leader.is_none() && !self.can_campaign() => {
-                Time::NEVER
-            }
-            Role::Follower(follower) => self.election.deadline.min(follower.reads.wakeup()),
-            Role::PreCandidate(_) | Role::Candidate(_) => self.election.deadline,
-        };
-        role.min(self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline))
     }
 
     fn on_message(&mut self, incarnation: Incarnation, message: Message, fx: &mut Effects) {
@@ -411,31 +395,5 @@ fn acknowledges_more(later: &Message, earlier: &Message) -> bool {
             later.to == earlier.to && later.term == earlier.term && more >= matched
         }
         _ => false,
-    }
-}
-
-impl Raft {
-    /// Fires the timers that are due.
-    pub(crate) fn on_wakeup(&mut self, fx: &mut Effects) {
-        self.expire_transfer(fx);
-        match &self.role {
-            Role::Leader(_) => self.leader_on_wakeup(fx),
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                if self.election.deadline <= self.now {
-                    self.on_election_timeout(fx);
-                }
-            }
-        }
-    }
-
-    /// Handles the election timeout. A node that may not campaign forgets its leader, so that
-    /// pending reads are rejected and clients try another node.
-    fn on_election_timeout(&mut self, fx: &mut Effects) {
-        if self.can_campaign() {
-            self.campaign_if_healthy(fx);
-        } else if self.known_leader().is_some() {
-            self.become_follower(None, fx);
-            self.reset_election_timer();
-        }
     }
 }

@@ -327,9 +327,9 @@ impl Raft {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::effect::WriteOp;
     use crate::event::Event;
     use crate::log::Saved;
+    use crate::log::WriteOp;
     use crate::membership::Membership;
     use crate::types::{Position, Time};
 

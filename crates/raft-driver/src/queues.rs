@@ -24,8 +24,28 @@ use raft_net::{
 };
 use raft_storage::{SnapshotJob, StorageError};
 
-use crate::Worker;
 use crate::request::{Answer, Request, Waiter};
+
+/// Identifies a worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Worker {
+    /// [`RaftWorker`](crate::raft_worker::RaftWorker).
+    Raft,
+    /// [`LogWorker`](crate::log_worker::LogWorker).
+    Log,
+    /// [`ApplyWorker`](crate::apply_worker::ApplyWorker).
+    Apply,
+    /// [`FetchWorker`](crate::fetch_worker::FetchWorker).
+    Fetch,
+    /// [`SnapshotWorker`](crate::snapshot_worker::SnapshotWorker).
+    Snapshot,
+}
+
+impl Worker {
+    /// All workers.
+    pub const ALL: [Worker; 5] =
+        [Worker::Raft, Worker::Log, Worker::Apply, Worker::Fetch, Worker::Snapshot];
+}
 
 /// The input of the Raft worker. It handles the fields in this order.
 #[derive(Debug, Default)]

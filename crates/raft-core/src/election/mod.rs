@@ -10,45 +10,18 @@
 mod leader_gone;
 mod transfer;
 
-use std::time::Duration;
-
 use crate::effect::{Effect, Effects, Ignored};
 use crate::invariant::invariant;
 use crate::membership::Membership;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
-use crate::types::{HardState, Incarnation, NodeId, Position, Term, Time};
+use crate::types::{HardState, NodeId, Position, Term};
 
 pub(crate) use leader_gone::GoneLeader;
-pub use transfer::Health;
 pub(crate) use transfer::Transfer;
 
-/// The election timer of a follower or candidate.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct ElectionTimer {
-    /// When a follower campaigns, or a candidate starts a new campaign.
-    pub(crate) deadline: Time,
-    pub(crate) jitter: Jitter,
-    /// The report that the leader's process has exited, until it is withdrawn.
-    pub(crate) gone_leader: Option<GoneLeader>,
-}
-
 impl Raft {
-    /// Sets the election deadline to between 1 and 1.5 election timeouts from now. The jitter makes
-    /// simultaneous campaigns rare. A silent leader is replaced within two timeouts unless the vote
-    /// is split.
-    ///
-    /// The timer is reset on a message from the leader, a granted vote or a new campaign (Raft
-    /// paper, figure 2), and when a leader steps down. It is not reset when a node merely adopts a
-    /// term. Otherwise a node whose log is too old to be elected could keep raising the term, and
-    /// stop the others from ever campaigning.
-    pub(crate) fn reset_election_timer(&mut self) {
-        let timeout = self.config.election_timeout;
-        let delay = timeout + self.election.jitter.draw(self.hard_state.term, timeout / 2);
-        self.election.deadline = self.now.after(delay);
-    }
-
     /// Campaigns after the election timeout, unless this node is unfit to lead.
     pub(crate) fn campaign_if_healthy(&mut self, fx: &mut Effects) {
         let pre_vote = self.config.pre_vote;
@@ -287,39 +260,4 @@ impl Raft {
         }
         rejects
     }
-}
-
-/// Randomizes election timeouts (Raft paper, section 5.2) without a random number generator. Each
-/// value is a hash of node, incarnation, term and a counter, so delays are deterministic but differ
-/// between nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Jitter {
-    node: NodeId,
-    incarnation: Incarnation,
-    attempt: u64,
-}
-
-impl Jitter {
-    pub(crate) fn new(node: NodeId, incarnation: Incarnation) -> Jitter {
-        Jitter { node, incarnation, attempt: 0 }
-    }
-
-    /// The next delay, below `span`, in whole microseconds.
-    pub(crate) fn draw(&mut self, term: Term, span: Duration) -> Duration {
-        self.attempt += 1;
-        let mut hash = 0;
-        for word in [self.incarnation.0, self.node.0, term.0, self.attempt] {
-            hash = mix(hash ^ word);
-        }
-        let span = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(hash.checked_rem(span).unwrap_or(0))
-    }
-}
-
-/// A step of SplitMix64: adds the golden ratio, then mixes all bits.
-fn mix(word: u64) -> u64 {
-    let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

@@ -22,37 +22,14 @@
 //! The same command may be slow on every node, in which case a transfer would not help. The
 //! successor must therefore have applied the entries that the leader's state machine is stuck on.
 
-use std::fmt;
 use std::time::Duration;
 
 use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, StepDownReason};
-use crate::message::Body;
+use crate::message::{Body, Health};
 use crate::raft::Raft;
 use crate::replication::Progress;
 use crate::role::Role;
 use crate::types::{Index, NodeId, Ticket, Time};
-
-/// Whether a node is fit to lead. Greater is worse.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Health {
-    /// Fit to lead.
-    #[default]
-    Healthy,
-    /// The newest snapshot is unreadable, so the node cannot help a member that needs one.
-    SnapshotUnreadable,
-    /// The state machine is hung, so the node completes no writes or linearizable reads.
-    StateHangs,
-}
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Health::Healthy => "healthy",
-            Health::SnapshotUnreadable => "snapshot unreadable",
-            Health::StateHangs => "state hangs",
-        })
-    }
-}
 
 impl Raft {
     /// The health that this node reports to its leader.

@@ -7,16 +7,17 @@ mod saved;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod write;
 
 use std::collections::VecDeque;
 
 use crate::config::Limits;
-use crate::effect::{Write, WriteOp};
 use crate::entry::Entry;
 use crate::types::{HardState, Index, NodeId, Time, TransferId, WriteSeq};
 
 pub use saved::{RestoreError, Saved};
 pub use summary::{BrokenLog, LogSizes, LogSummary, SnapshotMeta};
+pub use write::{Write, WriteOp};
 
 /// The log. Each change to the log or the hard state returns the [`Write`] that makes it durable.
 /// The writes form one ordered stream.

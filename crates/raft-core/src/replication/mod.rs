@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use crate::config::Limits;
 use crate::effect::{Effect, Effects, Ignored};
-use crate::election::Health;
 use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::invariant::invariant;
-use crate::message::{Body, Round};
+use crate::message::{Body, Health, Round};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::status::PeerState;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::safety::hard_state_in;
+use raft_core::testing::hard_state_in;
 use raft_core::{Body, Index, NodeId, Term};
 use raft_storage::{LogWrite, RecoveredLog};
 

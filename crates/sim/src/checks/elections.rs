@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_core::safety::{Leaders, Votes, hard_state_in};
+use raft_core::testing::{Leaders, Votes, hard_state_in};
 use raft_core::{NodeId, RoleName, Term};
 use raft_storage::LogWrite;
 

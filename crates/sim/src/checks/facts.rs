@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_statemachine::testing::model::{Model, Users};
 use kv_statemachine::watch::{Event, WatchRequest};
 use kv_statemachine::{KvError, Response, StateHash, codec};
-use raft_core::safety::Committed;
+use raft_core::testing::Committed;
 use raft_core::{
     Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
     Status, Term, Time,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::safety::Entries;
+use raft_core::testing::Entries;
 use raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
 use raft_storage::LogWrite;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_statemachine::StateHash;
-use raft_core::safety::Committed;
+use raft_core::testing::Committed;
 use raft_core::{Entry, Index, NodeId, SnapshotMeta};
 
 use super::{Fact, Invariant, KnownState};

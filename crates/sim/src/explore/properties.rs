@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use raft_core::safety::{Committed, Leaders, Votes, hard_state_in};
+use raft_core::testing::{Committed, Leaders, Votes, hard_state_in};
 use raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
 
 use super::model::Packet;

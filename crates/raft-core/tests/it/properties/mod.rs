@@ -2,13 +2,9 @@
 //! with random events. Each runs 10,000 cases, or the number in `PROPTEST_CASES`. A failed case is
 //! reduced and printed with the seed that repeats it.
 
-#[path = "properties/membership.rs"]
 mod membership;
-#[path = "properties/node.rs"]
 mod node;
-#[path = "properties/quorum.rs"]
 mod quorum;
-#[path = "properties/summary.rs"]
 mod summary;
 
 use proptest::test_runner::Config;

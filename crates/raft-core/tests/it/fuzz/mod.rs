@@ -9,7 +9,7 @@
 //! events are printed.
 //!
 //! ```text
-//! FUZZ_SEEDS=10000 cargo test --release -p balsa-raft-core --test scripts fuzz
+//! FUZZ_SEEDS=10000 cargo test --release -p balsa-raft-core --test it fuzz
 //! ```
 
 mod schedule;

@@ -2,19 +2,17 @@
 //! above every step. The output of the nodes is compared with the text in the file. The safety
 //! properties are checked after every event.
 //!
-//! The commands are described in `tests/commands/mod.rs`. After a change of the protocol,
-//! `UPDATE_GOLDENFILES=1 cargo test -p balsa-raft-core --test scripts` writes the new outputs. Read
+//! The commands are described in `tests/it/commands/mod.rs`. After a change of the protocol,
+//! `UPDATE_GOLDENFILES=1 cargo test -p balsa-raft-core --test it scripts` writes the new outputs. Read
 //! the difference before you keep it.
 //!
-//! Tests of the same cluster with random events are in `tests/fuzz`.
-
-mod cluster;
-mod commands;
-mod fuzz;
+//! Tests of the same cluster with random events are in `tests/it/fuzz`.
 
 use std::path::Path;
 
 use test_each_file::test_each_path;
+
+use crate::commands;
 
 test_each_path! { in "./crates/raft-core/tests/scripts" => run }
 

@@ -1,4 +1,4 @@
-//! The properties that are checked after every event: those of [`raft_core::safety`], and further
+//! The properties that are checked after every event: those of [`raft_core::testing`], and further
 //! ones of logs, disks and memberships.
 //!
 //! A [`Checker`] looks at all nodes, including the disks of crashed ones, and at every message and
@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::safety::{Committed, Entries, Leaders, Votes, hard_state_in};
+use raft_core::testing::{Committed, Entries, Leaders, Votes, hard_state_in};
 use raft_core::{
     Body, Entry, EntryKind, HardState, Index, Membership, Message, NodeId, Position, Reply,
     RoleName, SnapshotMeta, Term, Ticket,

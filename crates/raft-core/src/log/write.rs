@@ -1,0 +1,57 @@
+//! The writes that make the log and the hard state durable.
+
+use std::fmt;
+
+use super::summary::SnapshotMeta;
+use crate::entry::Entry;
+use crate::types::{HardState, NodeId, TransferId, WriteSeq};
+
+/// A write in the ordered stream of writes to the log's disk.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Write {
+    /// The sequence number. Numbers are consecutive.
+    pub seq: WriteSeq,
+    /// What to write.
+    pub op: WriteOp,
+}
+
+/// What a [`Write`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum WriteOp {
+    /// Replace the hard state.
+    HardState(HardState),
+    /// Append consecutive entries, at least one. They replace all entries from the first one's
+    /// index on.
+    Append(Vec<Entry>),
+    /// Remove the entries up to and including this position. A complete snapshot and the durable
+    /// state cover them.
+    Purge(SnapshotMeta),
+    /// Make a received snapshot this node's newest one, then reset the log to begin after it
+    /// (docs/rules.md, rule 9). The state is replaced later, with
+    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot).
+    Install {
+        /// The sender of the snapshot.
+        from: NodeId,
+        /// The transfer.
+        id: TransferId,
+        /// What the snapshot covers. This write leaves the log empty and the hard state unchanged.
+        meta: SnapshotMeta,
+    },
+}
+
+impl fmt::Display for WriteOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            WriteOp::HardState(hard_state) => write!(f, "hard state {hard_state}"),
+            WriteOp::Append(entries) => {
+                f.write_str("append [")?;
+                for (i, entry) in entries.iter().enumerate() {
+                    write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
+                }
+                f.write_str("]")
+            }
+            WriteOp::Purge(meta) => write!(f, "purge through {}", meta.position),
+            WriteOp::Install { from, id, meta } => write!(f, "install {meta} from {from} id {id}"),
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Timers: the election timeout, and the leader's heartbeat, check-quorum and disk timeouts.
+//!
+//! There are no ticks. [`Raft::next_wakeup`] returns the earliest deadline of the current role, and
+//! all timers that are due fire in [`Event::Wakeup`](crate::Event::Wakeup).
+//!
+//! | Role | Timer | When it fires |
+//! |---|---|---|
+//! | follower, candidate | election timeout | campaign |
+//! | leader | heartbeat interval | send heartbeats |
+//! | leader | no quorum for an election timeout | step down |
+//! | leader | no completed write for two election timeouts | step down |
+//!
+//! Reads, leadership transfers and removed peers have deadlines too, kept with their state.
+
+use std::time::Duration;
+
+use crate::effect::{Effects, StepDownReason};
+use crate::election::GoneLeader;
+use crate::leader::Leader;
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::{Incarnation, NodeId, Term, Time};
+
+/// The election timer of a follower or candidate.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ElectionTimer {
+    /// When a follower campaigns, or a candidate starts a new campaign.
+    pub(crate) deadline: Time,
+    pub(crate) jitter: Jitter,
+    /// The report that the leader's process has exited, until it is withdrawn.
+    pub(crate) gone_leader: Option<GoneLeader>,
+}
+
+impl Raft {
+    /// When to deliver the next [`Event::Wakeup`], or [`Time::NEVER`] if no timer is set.
+    ///
+    /// There are no ticks: each role knows its next deadline, and timers fire only in `Wakeup`.
+    /// After a process pause, the caller can therefore drain its inbox before the node draws any
+    /// conclusion from the silence (docs/rules.md, rule 14).
+    pub fn next_wakeup(&self) -> Time {
+        let role = match &self.role {
+            Role::Leader(leader) => self.leader_wakeup(leader),
+            Role::Follower(follower) if follower.leader.is_none() && !self.can_campaign() => {
+                Time::NEVER
+            }
+            Role::Follower(follower) => self.election.deadline.min(follower.reads.wakeup()),
+            Role::PreCandidate(_) | Role::Candidate(_) => self.election.deadline,
+        };
+        role.min(self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline))
+    }
+
+    /// Fires the timers that are due.
+    pub(crate) fn on_wakeup(&mut self, fx: &mut Effects) {
+        self.expire_transfer(fx);
+        match &self.role {
+            Role::Leader(_) => self.leader_on_wakeup(fx),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+                if self.election.deadline <= self.now {
+                    self.on_election_timeout(fx);
+                }
+            }
+        }
+    }
+
+    /// Handles the election timeout. A node that may not campaign forgets its leader, so that
+    /// pending reads are rejected and clients try another node.
+    fn on_election_timeout(&mut self, fx: &mut Effects) {
+        if self.can_campaign() {
+            self.campaign_if_healthy(fx);
+        } else if self.known_leader().is_some() {
+            self.become_follower(None, fx);
+            self.reset_election_timer();
+        }
+    }
+
+    /// Sets the election deadline to between 1 and 1.5 election timeouts from now. The jitter makes
+    /// simultaneous campaigns rare. A silent leader is replaced within two timeouts unless the vote
+    /// is split.
+    ///
+    /// The timer is reset on a message from the leader, a granted vote or a new campaign (Raft
+    /// paper, figure 2), and when a leader steps down. It is not reset when a node merely adopts a
+    /// term. Otherwise a node whose log is too old to be elected could keep raising the term, and
+    /// stop the others from ever campaigning.
+    pub(crate) fn reset_election_timer(&mut self) {
+        let timeout = self.config.election_timeout;
+        let delay = timeout + self.election.jitter.draw(self.hard_state.term, timeout / 2);
+        self.election.deadline = self.now.after(delay);
+    }
+}
+
+/// The leader's timers.
+impl Raft {
+    fn leader_wakeup(&self, leader: &Leader) -> Time {
+        let quorum_deadline = self.quorum_deadline(leader);
+        let removals = leader.peers.values().filter_map(|peer| peer.removal.as_ref());
+        let removal = removals.map(|removal| removal.deadline).min().unwrap_or(Time::NEVER);
+        let timers = [self.disk_step_down_at(), removal, self.reads_wakeup(&leader.reads)];
+        timers.into_iter().fold(leader.heartbeat_at.min(quorum_deadline), Time::min)
+    }
+
+    /// Fires the leader's timers: check-quorum, hung disk, removed peers and heartbeats. Each
+    /// heartbeat also checks whether a healthier peer should lead.
+    fn leader_on_wakeup(&mut self, fx: &mut Effects) {
+        let now = self.now;
+        let Role::Leader(leader) = &self.role else { return };
+        let quorum_deadline = self.quorum_deadline(leader);
+        if quorum_deadline <= now {
+            // Check-quorum (thesis, section 6.2). Clients should find another leader, and followers
+            // must not reject votes because of a leader that cannot commit.
+            self.step_down(StepDownReason::QuorumLost, fx);
+            return;
+        }
+        if self.disk_step_down_at() <= now {
+            self.transfer_at_once(fx);
+            self.step_down(StepDownReason::DiskHangs, fx);
+            return;
+        }
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.peers.retain(|_, peer| peer.removal.as_ref().is_none_or(|r| r.deadline > now));
+        if leader.heartbeat_at <= now {
+            leader.heartbeat_at = now.after(self.config.heartbeat_interval);
+            leader.reads.forget_quorum();
+            self.broadcast_heartbeat(fx);
+            self.transfer_if_unhealthy(fx);
+        }
+        self.retry_read_round(fx);
+    }
+
+    /// When the leader steps down unless a quorum responds.
+    pub(crate) fn quorum_deadline(&self, leader: &Leader) -> Time {
+        self.quorum_contact(leader).after(self.config.election_timeout)
+    }
+
+    /// The latest time at or after which every member of some quorum has responded. The leader
+    /// counts itself if it has a vote.
+    fn quorum_contact(&self, leader: &Leader) -> Time {
+        let contact = |id: NodeId| match leader.peers.get(&id) {
+            Some(peer) => peer.contact.0,
+            None if id == self.config.id => Time::NEVER.0,
+            None => 0,
+        };
+        Time(self.log.summary().membership().reached(contact))
+    }
+
+    /// Whether the disk is hung. Such a node should not lead (docs/rules.md, rule 12).
+    pub(crate) fn disk_hangs(&self) -> bool {
+        self.disk_deadline() <= self.now
+    }
+
+    /// When the leader steps down unless its disk completes a write. [`Time::NEVER`] if no other
+    /// node can lead.
+    fn disk_step_down_at(&self) -> Time {
+        let is_alone = self.log.summary().membership().has_quorum(|id| id == self.config.id);
+        if is_alone { Time::NEVER } else { self.disk_deadline() }
+    }
+
+    /// When the disk counts as hung unless it completes a write: two election timeouts after the
+    /// oldest in-flight write was issued.
+    fn disk_deadline(&self) -> Time {
+        let timeout: Duration = self.config.election_timeout * 2;
+        self.log.writes().oldest_issued_at().map_or(Time::NEVER, |issued| issued.after(timeout))
+    }
+}
+
+/// Randomizes election timeouts (Raft paper, section 5.2) without a random number generator. Each
+/// value is a hash of node, incarnation, term and a counter, so delays are deterministic but differ
+/// between nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Jitter {
+    node: NodeId,
+    incarnation: Incarnation,
+    attempt: u64,
+}
+
+impl Jitter {
+    pub(crate) fn new(node: NodeId, incarnation: Incarnation) -> Jitter {
+        Jitter { node, incarnation, attempt: 0 }
+    }
+
+    /// The next delay, below `span`, in whole microseconds.
+    pub(crate) fn draw(&mut self, term: Term, span: Duration) -> Duration {
+        self.attempt += 1;
+        let mut hash = 0;
+        for word in [self.incarnation.0, self.node.0, term.0, self.attempt] {
+            hash = mix(hash ^ word);
+        }
+        let span = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        Duration::from_micros(hash.checked_rem(span).unwrap_or(0))
+    }
+}
+
+/// A step of SplitMix64: adds the golden ratio, then mixes all bits.
+fn mix(word: u64) -> u64 {
+    let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}

@@ -1,0 +1,262 @@
+//! Opens the five workers of a node, and gives them a common interface.
+
+use raft_core::{Position, Raft, Status, Term, Time};
+use raft_storage::StateMachine;
+
+use crate::apply_worker::ApplyWorker;
+use crate::config::DriverConfig;
+use crate::error::{Fatal, OpenError};
+use crate::fetch_worker::FetchWorker;
+use crate::force_new_cluster::force_new_cluster;
+use crate::log_worker::LogWorker;
+use crate::queues::{Inboxes, Output, Worker};
+use crate::raft_worker::RaftWorker;
+use crate::recovery::{Recovered, Stores, recover};
+use crate::snapshot_worker::SnapshotWorker;
+
+/// The workers of a node.
+pub struct Workers<S: StateMachine> {
+    /// Steps the core.
+    pub raft: RaftWorker,
+    /// Writes the log.
+    pub log: LogWorker,
+    /// Applies entries.
+    pub apply: ApplyWorker<S>,
+    /// Reads old entries, sends and receives snapshots.
+    pub fetch: FetchWorker,
+    /// Writes snapshots.
+    pub snapshot: SnapshotWorker,
+}
+
+/// What recovery found and repaired at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// Whether a crash had interrupted the installation of a snapshot. It is complete now.
+    pub finished_install: bool,
+    /// The size of an incomplete last write group that the log store truncated. Such a group was
+    /// never synced.
+    pub cut_off_bytes: u64,
+    /// The log begins after this position.
+    pub base: Position,
+    /// The log ends at this position.
+    pub last: Position,
+    /// The term that the node was in.
+    pub term: Term,
+}
+
+impl<S: StateMachine> Workers<S> {
+    /// Opens a node from its stores, and reports what recovery found.
+    ///
+    /// # Errors
+    ///
+    /// If a setting is invalid, a disk operation fails, or the stores are inconsistent; see
+    /// [`recovery`](crate::recovery).
+    pub fn open(
+        config: &DriverConfig,
+        mut stores: Stores<S>,
+        now: Time,
+    ) -> Result<(Workers<S>, Found), OpenError> {
+        config.check_messages()?;
+        let own = (config.raft.id, config.raft.incarnation);
+        let recovered = recover(&mut stores)?;
+        let Recovered { mut saved, purge_bound, finished_install, cut_off_bytes } = recovered;
+        if config.force_new_cluster {
+            force_new_cluster(stores.log.as_mut(), &mut saved, config.raft.id)?;
+        }
+        let raft = Raft::restore(config.raft.clone(), saved, now)?;
+        let Status { base, last, hard_state, .. } = raft.status();
+        let found = Found { finished_install, cut_off_bytes, base, last, term: hard_state.term };
+        let Stores { log, machine, snapshots } = stores;
+        let reader = log.reader();
+        let unflushed = config.limits.unflushed_bytes;
+        let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
+        let workers = Workers {
+            raft: RaftWorker::new(raft, &config.raft, config.storage_id),
+            log,
+            apply: ApplyWorker::new(machine, snapshots.clone(), own),
+            fetch: FetchWorker::new(reader, snapshots.clone(), config.limits.clone()),
+            snapshot: SnapshotWorker::new(snapshots),
+        };
+        Ok((workers, found))
+    }
+
+    pub(crate) fn get(&self, worker: Worker) -> &dyn AnyWorker<S::Reply> {
+        match worker {
+            Worker::Raft => &self.raft,
+            Worker::Log => &self.log,
+            Worker::Apply => &self.apply,
+            Worker::Fetch => &self.fetch,
+            Worker::Snapshot => &self.snapshot,
+        }
+    }
+
+    pub(crate) fn get_mut(&mut self, worker: Worker) -> &mut dyn AnyWorker<S::Reply> {
+        match worker {
+            Worker::Raft => &mut self.raft,
+            Worker::Log => &mut self.log,
+            Worker::Apply => &mut self.apply,
+            Worker::Fetch => &mut self.fetch,
+            Worker::Snapshot => &mut self.snapshot,
+        }
+    }
+}
+
+/// The interface of all workers, so that the `Driver` and threads run them the same way. Each
+/// worker uses only its own inbox.
+pub trait AnyWorker<R>: Send {
+    /// Whether a run would do something now.
+    fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool;
+
+    /// Handles the worker's inbox.
+    ///
+    /// # Errors
+    ///
+    /// If the node must stop. The worker does no further work.
+    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal>;
+
+    /// Runs the worker if it has work, and returns whether it ran.
+    ///
+    /// # Errors
+    ///
+    /// See [`AnyWorker::run`].
+    fn run_if_ready(
+        &mut self,
+        now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<bool, Fatal> {
+        let has_work = self.has_work(inboxes, now);
+        if has_work {
+            self.run(now, inboxes, out)?;
+        }
+        Ok(has_work)
+    }
+
+    /// When the worker's next timer is due.
+    fn next_wakeup(&self) -> Time {
+        Time::NEVER
+    }
+
+    /// Whether [`AnyWorker::idle`] would do something.
+    fn has_idle_work(&self, _inboxes: &Inboxes) -> bool {
+        false
+    }
+
+    /// Does background work when input has briefly stopped.
+    ///
+    /// # Errors
+    ///
+    /// See [`AnyWorker::run`].
+    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+        Ok(())
+    }
+
+    /// Makes everything durable before a graceful shutdown.
+    ///
+    /// # Errors
+    ///
+    /// See [`AnyWorker::run`].
+    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+        Ok(())
+    }
+
+    /// Fails all clients waiting at this worker, because the node is stopping.
+    fn abandon(&mut self, _inboxes: &mut Inboxes, _out: &mut Output<R>) {}
+}
+
+impl<R> AnyWorker<R> for RaftWorker {
+    fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool {
+        self.has_work(&inboxes.raft, now)
+    }
+
+    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+        self.run(now, &mut inboxes.raft, out);
+        Ok(())
+    }
+
+    fn next_wakeup(&self) -> Time {
+        self.next_wakeup()
+    }
+
+    fn abandon(&mut self, inboxes: &mut Inboxes, out: &mut Output<R>) {
+        self.abandon(&mut inboxes.raft, out);
+    }
+}
+
+impl<R> AnyWorker<R> for LogWorker {
+    fn has_work(&self, inboxes: &Inboxes, _now: Time) -> bool {
+        self.has_work(&inboxes.log)
+    }
+
+    fn run(&mut self, _now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+        self.run(&mut inboxes.log, out)
+    }
+
+    fn has_idle_work(&self, inboxes: &Inboxes) -> bool {
+        self.has_idle_work(&inboxes.log)
+    }
+
+    fn idle(&mut self, inboxes: &Inboxes) -> Result<(), Fatal> {
+        self.idle(&inboxes.log)
+    }
+
+    fn close(&mut self, inboxes: &Inboxes) -> Result<(), Fatal> {
+        self.idle(&inboxes.log)
+    }
+}
+
+impl<S: StateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
+    fn has_work(&self, inboxes: &Inboxes, _now: Time) -> bool {
+        self.has_work(&inboxes.apply)
+    }
+
+    fn run(
+        &mut self,
+        _now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), Fatal> {
+        self.run(&mut inboxes.apply, out)
+    }
+
+    fn has_idle_work(&self, inboxes: &Inboxes) -> bool {
+        self.has_idle_work(&inboxes.apply)
+    }
+
+    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+        self.idle()
+    }
+
+    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+        self.flush()
+    }
+
+    fn abandon(&mut self, inboxes: &mut Inboxes, out: &mut Output<S::Reply>) {
+        self.abandon(&mut inboxes.apply, out);
+    }
+}
+
+impl<R> AnyWorker<R> for FetchWorker {
+    fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool {
+        self.has_work(&inboxes.fetch, now)
+    }
+
+    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+        self.run(now, &mut inboxes.fetch, out)
+    }
+
+    fn next_wakeup(&self) -> Time {
+        self.next_wakeup()
+    }
+}
+
+impl<R> AnyWorker<R> for SnapshotWorker {
+    fn has_work(&self, inboxes: &Inboxes, _now: Time) -> bool {
+        self.has_work(&inboxes.snapshot)
+    }
+
+    fn run(&mut self, _now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+        self.run(&mut inboxes.snapshot, out);
+        Ok(())
+    }
+}
