@@ -71,7 +71,7 @@ pub enum Effect {
         id: TransferId,
     },
     /// Respond to a request.
-    Answer {
+    Respond {
         /// The request.
         ticket: Ticket,
         /// The outcome.
@@ -332,7 +332,7 @@ impl fmt::Display for Effect {
             Effect::DiscardSnapshot { from, id } => {
                 write!(f, "DiscardSnapshot from={from} id={id}")
             }
-            Effect::Answer { ticket, reply } => write!(f, "Answer {ticket} {reply}"),
+            Effect::Respond { ticket, reply } => write!(f, "Respond {ticket} {reply}"),
             Effect::RoleChanged { role, term, leader: Some(leader) } => {
                 write!(f, "RoleChanged {role} term={term} leader={leader}")
             }

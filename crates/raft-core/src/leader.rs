@@ -155,18 +155,18 @@ impl Raft {
         let term = self.hard_state.term;
         let mut index = self.log.last_index();
         let mut entries = Vec::with_capacity(accepted);
-        let mut answers = Vec::with_capacity(accepted);
+        let mut responses = Vec::with_capacity(accepted);
         let mut proposals = proposals.into_iter();
         for Proposal { ticket, format, payload, request } in proposals.by_ref().take(accepted) {
             index = Index(index.0 + 1);
             entries.push(Entry { term, index, kind: EntryKind::COMMAND, format, payload, request });
             let reply = Reply::Accepted(Position { term, index });
-            answers.push(Effect::Answer { ticket, reply });
+            responses.push(Effect::Respond { ticket, reply });
         }
         if !entries.is_empty() {
             self.append_entries(entries, fx);
         }
-        answers.into_iter().for_each(|answer| fx.push(answer));
+        responses.into_iter().for_each(|response| fx.push(response));
         proposals.for_each(|proposal| self.reject(proposal.ticket, Rejection::Overloaded, fx));
     }
 

@@ -242,7 +242,7 @@ mod tests {
     /// Appends may be large and numerous. A follower whose heartbeats queued behind them would lose
     /// its leader.
     #[test]
-    fn only_appends_and_their_answers_can_wait() {
+    fn only_appends_and_their_responses_can_wait() {
         let (matched, commit) = (Index(1), Index(1));
         let prev = Position::new(1, 1);
         let can_wait = [

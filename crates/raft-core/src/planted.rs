@@ -428,7 +428,7 @@ impl Raft {
 
     /// [`Bug::ReadsByLease`].
     pub(crate) fn read_by_lease(&self, ticket: Ticket, fx: &mut Effects) {
-        fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(self.commit) });
+        fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(self.commit) });
     }
 
     /// [`Bug::ReadRequestConfirmsRound`].

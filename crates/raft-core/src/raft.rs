@@ -145,7 +145,7 @@ impl Raft {
         let may_be_old = matches!(body, Body::PreVoteReply { .. });
         planted!(OldAcknowledgement if planted::is_acknowledgement(&body), let may_be_old = true);
         if term < self.hard_state.term && !may_be_old {
-            self.answer_old_term(from, &body, fx);
+            self.respond_to_old_term(from, &body, fx);
             return;
         }
         if term > self.hard_state.term && adopts_term(&body) {
@@ -232,11 +232,11 @@ impl Raft {
     /// Rejects a request.
     pub(crate) fn reject(&mut self, ticket: Ticket, reason: Rejection, fx: &mut Effects) {
         let leader = self.known_leader();
-        fx.push(Effect::Answer { ticket, reply: Reply::Rejected { reason, leader } });
+        fx.push(Effect::Respond { ticket, reply: Reply::Rejected { reason, leader } });
     }
 
     /// Responds to a request from a lower term with this node's term.
-    fn answer_old_term(&mut self, from: NodeId, body: &Body, fx: &mut Effects) {
+    fn respond_to_old_term(&mut self, from: NodeId, body: &Body, fx: &mut Effects) {
         planted!(SilentToOldTerms, return self.ignore(from, Ignored::OldTerm, fx));
         match body {
             Body::PreVote { next, .. } => {

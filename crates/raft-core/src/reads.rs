@@ -35,15 +35,15 @@ use crate::types::{Index, NodeId, RequestId, Ticket, Time};
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
 
 /// The batching delay after a round grows by this much for each read served, up to a limit.
-const PAUSE_PER_READ: Duration = Duration::from_micros(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(1);
+const DELAY_PER_READ: Duration = Duration::from_micros(20);
+const MAX_BATCHING_DELAY: Duration = Duration::from_millis(1);
 
 /// The batching delay after serving this many reads together.
-fn pause_after(reads: usize) -> Duration {
+fn batching_delay(reads: usize) -> Duration {
     match u32::try_from(reads) {
         Ok(0 | 1) => Duration::ZERO,
-        Ok(reads) => PAUSE_PER_READ.saturating_mul(reads).min(LONGEST_PAUSE),
-        Err(_) => LONGEST_PAUSE,
+        Ok(reads) => DELAY_PER_READ.saturating_mul(reads).min(MAX_BATCHING_DELAY),
+        Err(_) => MAX_BATCHING_DELAY,
     }
 }
 
@@ -240,15 +240,15 @@ impl Raft {
             return;
         }
         let voters = self.log.summary().membership();
-        let answered = leader.peers.iter().filter(|(_, peer)| peer.confirmed >= awaited);
+        let responded = leader.peers.iter().filter(|(_, peer)| peer.confirmed >= awaited);
         leader.reads.quorum =
-            answered.map(|(id, _)| *id).filter(|id| voters.is_voter(*id)).collect();
+            responded.map(|(id, _)| *id).filter(|id| voters.is_voter(*id)).collect();
         let reads = std::mem::take(&mut leader.reads.in_flight);
-        leader.reads.next_round_at = self.now.after(pause_after(reads.len()));
+        leader.reads.next_round_at = self.now.after(batching_delay(reads.len()));
         for read in reads {
             match read.origin {
                 ReadOrigin::Local(ticket) => {
-                    fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(read.index) });
+                    fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(read.index) });
                 }
                 ReadOrigin::Peer(node, id) => {
                     self.send(node, Body::ReadIndexReply { id, index: Some(read.index) }, fx);
@@ -361,20 +361,20 @@ impl Raft {
         index: Option<Index>,
         fx: &mut Effects,
     ) {
-        let answered = self
+        let responded = self
             .follower()
             .and_then(|follower| follower.reads.requested.take_if(|batch| batch.id == id));
-        let Some(batch) = answered else {
+        let Some(batch) = responded else {
             self.ignore(from, Ignored::Stale, fx);
             return;
         };
-        let next_batch_at = self.now.after(pause_after(batch.tickets.len()));
+        let next_batch_at = self.now.after(batching_delay(batch.tickets.len()));
         if let Some(follower) = self.follower() {
             follower.reads.next_batch_at = next_batch_at;
         }
         for ticket in batch.tickets {
             match index {
-                Some(index) => fx.push(Effect::Answer { ticket, reply: Reply::ReadAt(index) }),
+                Some(index) => fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(index) }),
                 None => self.reject(ticket, Rejection::NotLeader, fx),
             }
         }

@@ -20,7 +20,7 @@ impl Raft {
         match self.next_membership(change) {
             Ok(next) => {
                 let position = self.append_membership(&next, fx);
-                fx.push(Effect::Answer { ticket, reply: Reply::Accepted(position) });
+                fx.push(Effect::Respond { ticket, reply: Reply::Accepted(position) });
             }
             Err(reason) => self.reject(ticket, reason, fx),
         }

@@ -129,7 +129,7 @@ impl Raft {
             }
         }
         planted!(RemembersDeadLeader, self.remember_leader());
-        self.answer_transfer(from, fx);
+        self.finish_transfer(from, fx);
         self.on_leader_contact(from, incarnation);
         true
     }

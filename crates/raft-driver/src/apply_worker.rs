@@ -146,7 +146,7 @@ impl<S: StateMachine> ApplyWorker<S> {
                     RequestError::Unknown(Unknown::Stopping)
                 }
             };
-            answer(waiter, Err(error), out);
+            respond(waiter, Err(error), out);
         }
     }
 
@@ -175,7 +175,7 @@ impl<S: StateMachine> ApplyWorker<S> {
                 ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(&mut batch, out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
-                        answer(waiter, not_done(NotDone::Rejected(reason)), out);
+                        respond(waiter, not_done(NotDone::Rejected(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {
@@ -222,7 +222,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         );
         let mut replies = std::mem::take(&mut self.replies);
         for (entry, reply) in batch.drain(..).zip(replies.drain(..)) {
-            self.answer_entry(&entry, reply, out);
+            self.respond_for_entry(&entry, reply, out);
         }
         self.replies = replies;
         self.applied = last;
@@ -233,7 +233,12 @@ impl<S: StateMachine> ApplyWorker<S> {
     }
 
     /// Responds to the client waiting for this entry, and to those whose entries it replaced.
-    fn answer_entry(&mut self, entry: &Entry, reply: Option<S::Reply>, out: &mut Output<S::Reply>) {
+    fn respond_for_entry(
+        &mut self,
+        entry: &Entry,
+        reply: Option<S::Reply>,
+        out: &mut Output<S::Reply>,
+    ) {
         let at = entry.position();
         let is_new_term = at.term > self.applied.term;
         self.applied = at;
@@ -246,7 +251,7 @@ impl<S: StateMachine> ApplyWorker<S> {
                 Some(reply) => Done::Written { position: at, reply },
                 None => Done::Changed(at),
             };
-            answer(waiter, Ok(done), out);
+            respond(waiter, Ok(done), out);
         }
         self.fail_replaced(at, is_new_term, out);
     }
@@ -259,7 +264,7 @@ impl<S: StateMachine> ApplyWorker<S> {
             replaced.extend(self.waiters.take_forwarded_before(at.term));
         }
         for waiter in replaced {
-            answer(waiter, not_done(NotDone::Replaced), out);
+            respond(waiter, not_done(NotDone::Replaced), out);
         }
     }
 
@@ -269,14 +274,14 @@ impl<S: StateMachine> ApplyWorker<S> {
                 Awaited::Read(_) => not_done(NotDone::TimedOut),
                 Awaited::Position(_) | Awaited::Forwarded(_) => unknown(Unknown::TimedOut),
             };
-            answer(waiter, result, out);
+            respond(waiter, result, out);
         }
     }
 
     fn serve_reads(&mut self, out: &mut Output<S::Reply>) {
         let index = self.applied.index;
         for waiter in self.waiters.take_readable(index) {
-            answer(waiter, Ok(Done::Readable(index)), out);
+            respond(waiter, Ok(Done::Readable(index)), out);
         }
     }
 
@@ -334,7 +339,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
         self.machine.finish_install()?;
         self.has_upkeep = true;
-        self.answer_covered(meta.position, out);
+        self.respond_for_covered(meta.position, out);
         let durable = self.machine.durable()?;
         out.purge_bounds.push(PurgeBound { durable, snapshot: index });
         out.completions.push(Event::Applied(index));
@@ -344,12 +349,12 @@ impl<S: StateMachine> ApplyWorker<S> {
 
     /// Responds to the clients waiting for entries up to `covered`, the end of the installed
     /// snapshot.
-    fn answer_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
+    fn respond_for_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
         let is_new_term = covered.term > self.applied.term;
         // The snapshot may include any forwarded write.
         let forwarded = self.waiters.take_all_forwarded();
         for waiter in self.waiters.take_covered(covered).into_iter().chain(forwarded) {
-            answer(waiter, unknown(Unknown::SnapshotInstalled), out);
+            respond(waiter, unknown(Unknown::SnapshotInstalled), out);
         }
         self.fail_replaced(covered, is_new_term, out);
         self.applied = covered;
@@ -363,9 +368,9 @@ fn forwarded_ticket(entry: &Entry, own: (NodeId, Incarnation)) -> Option<Ticket>
     Some(Ticket(request.counter))
 }
 
-fn answer<R>(waiter: Waiter, result: Result<Done<R>, RequestError>, out: &mut Output<R>) {
-    out.answered.push(waiter.ticket);
-    out.outgoing.answers.push(waiter.answer(result));
+fn respond<R>(waiter: Waiter, result: Result<Done<R>, RequestError>, out: &mut Output<R>) {
+    out.responded.push(waiter.ticket);
+    out.outgoing.responses.push(waiter.respond(result));
 }
 
 fn not_done<R>(why: NotDone) -> Result<Done<R>, RequestError> {

@@ -175,8 +175,8 @@ impl<S: StateMachine> Driver<S> {
     /// response are no longer pending.
     pub fn take_outgoing(&mut self) -> Outgoing<S::Reply> {
         let outgoing = std::mem::take(&mut self.output.outgoing);
-        for answer in &outgoing.answers {
-            let caller = self.calls.complete(answer.call);
+        for response in &outgoing.responses {
+            let caller = self.calls.complete(response.call);
             assert!(caller.is_some(), "a request has one answer");
         }
         outgoing

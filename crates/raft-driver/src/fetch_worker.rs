@@ -21,7 +21,7 @@ use crate::queues::{FetchInbox, FetchItem, Notice, Output};
 
 /// The backoff grows with each failed transfer to a peer, up to this multiple of the initial
 /// backoff.
-const MAX_PAUSE_FACTOR: u32 = 64;
+const MAX_BACKOFF_FACTOR: u32 = 64;
 
 /// Reads the log and owns the snapshot transfers.
 pub struct FetchWorker {
@@ -221,7 +221,7 @@ impl FetchWorker {
         {
             if delivery == Delivery::Failed {
                 let first = self.limits.snapshot_retry;
-                let backoff = Backoff::new(first, first.saturating_mul(MAX_PAUSE_FACTOR));
+                let backoff = Backoff::new(first, first.saturating_mul(MAX_BACKOFF_FACTOR));
                 let (backoff, until) = self.failed_peers.entry(to).or_insert((backoff, now));
                 *until = now.after(backoff.next_pause());
             } else {

@@ -24,7 +24,7 @@ use raft_net::{
 };
 use raft_storage::{SnapshotJob, StorageError};
 
-use crate::request::{Answer, Request, Waiter};
+use crate::request::{Request, Response, Waiter};
 
 /// Identifies a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,7 +51,7 @@ impl Worker {
 #[derive(Debug, Default)]
 pub struct RaftInbox {
     /// Requests that the apply worker has completed.
-    pub answered: Vec<Ticket>,
+    pub responded: Vec<Ticket>,
     /// Completions from the other workers.
     pub completions: VecDeque<Event>,
     /// Transport events.
@@ -69,7 +69,7 @@ impl RaftInbox {
 
     /// Whether there is no input.
     pub fn is_empty(&self) -> bool {
-        self.answered.is_empty()
+        self.responded.is_empty()
             && self.completions.is_empty()
             && self.peers.is_empty()
             && self.requests.is_empty()
@@ -263,7 +263,7 @@ impl Inboxes {
     pub fn take_input(&mut self, worker: Worker, from: &mut Inboxes) {
         match worker {
             Worker::Raft => {
-                self.raft.answered.append(&mut from.raft.answered);
+                self.raft.responded.append(&mut from.raft.responded);
                 append(&mut self.raft.completions, &mut from.raft.completions);
                 append(&mut self.raft.peers, &mut from.raft.peers);
                 append(&mut self.raft.requests, &mut from.raft.requests);
@@ -290,8 +290,8 @@ fn append<T>(to: &mut VecDeque<T>, from: &mut VecDeque<T>) {
 /// other workers.
 #[derive(Debug)]
 pub struct Output<R> {
-    /// For [`RaftInbox::answered`].
-    pub answered: Vec<Ticket>,
+    /// For [`RaftInbox::responded`].
+    pub responded: Vec<Ticket>,
     /// For [`RaftInbox::completions`].
     pub completions: Vec<Event>,
     /// For [`LogInbox::purge_bounds`].
@@ -314,7 +314,7 @@ impl<R> Output<R> {
     /// An empty output.
     pub fn new() -> Output<R> {
         Output {
-            answered: Vec::new(),
+            responded: Vec::new(),
             completions: Vec::new(),
             purge_bounds: Vec::new(),
             writes: Vec::new(),
@@ -329,7 +329,7 @@ impl<R> Output<R> {
     /// Moves the output for other workers to their inboxes. [`Output::outgoing`] stays here.
     pub fn route(&mut self, inboxes: &mut Inboxes) {
         let Inboxes { raft, log, apply, fetch, snapshot } = inboxes;
-        raft.answered.append(&mut self.answered);
+        raft.responded.append(&mut self.responded);
         move_all(&mut self.completions, &mut raft.completions);
         move_all(&mut self.purge_bounds, &mut log.purge_bounds);
         move_all(&mut self.writes, &mut log.writes);
@@ -346,7 +346,7 @@ impl<R> Output<R> {
             matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(..))
         };
         match worker {
-            Worker::Raft => !self.answered.is_empty() || !self.completions.is_empty(),
+            Worker::Raft => !self.responded.is_empty() || !self.completions.is_empty(),
             Worker::Log => !self.purge_bounds.is_empty() || !self.writes.is_empty(),
             Worker::Apply => !self.apply.iter().all(can_wait),
             Worker::Fetch => !self.fetch.is_empty(),
@@ -376,7 +376,7 @@ pub struct Outgoing<R> {
     /// Peers for which the transport must check whether their processes still exist.
     pub probes: Vec<NodeId>,
     /// Responses to clients.
-    pub answers: Vec<Answer<R>>,
+    pub responses: Vec<Response<R>>,
     /// Events for logs and metrics.
     pub notices: Vec<Notice>,
     /// The node must stop and not restart. It first applies and sends what is already queued.
@@ -388,17 +388,17 @@ impl<R> Outgoing<R> {
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
             && self.probes.is_empty()
-            && self.answers.is_empty()
+            && self.responses.is_empty()
             && self.notices.is_empty()
             && self.stop.is_none()
     }
 
     /// Adds the output of a later run.
     pub fn append(&mut self, later: Outgoing<R>) {
-        let Outgoing { frames, probes, answers, notices, stop } = later;
+        let Outgoing { frames, probes, responses, notices, stop } = later;
         self.frames.extend(frames);
         self.probes.extend(probes);
-        self.answers.extend(answers);
+        self.responses.extend(responses);
         self.notices.extend(notices);
         self.stop = self.stop.take().or(stop);
     }
@@ -409,7 +409,7 @@ impl<R> Default for Outgoing<R> {
         Outgoing {
             frames: Vec::new(),
             probes: Vec::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             notices: Vec::new(),
             stop: None,
         }

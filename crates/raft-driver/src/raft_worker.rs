@@ -35,7 +35,7 @@ use raft_net::{
 
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use crate::request::{
-    Answer, Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Unknown, Waiter,
+    Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Response, Unknown, Waiter,
 };
 
 /// Owns the core, and the requests that wait for it.
@@ -119,7 +119,7 @@ impl RaftWorker {
     ///
     /// If another worker violates the core's contract; see [`Raft::step`].
     pub fn run<R>(&mut self, now: Time, inbox: &mut RaftInbox, out: &mut Output<R>) {
-        inbox.answered.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
+        inbox.responded.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
         while let Some(event) = inbox.completions.pop_front() {
             if let Event::Applied(index) = event {
                 self.applied = self.applied.max(index);
@@ -146,7 +146,7 @@ impl RaftWorker {
     pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
         let stopping = RequestError::NotDone(NotDone::Stopping);
         for Request { call, .. } in inbox.requests.drain(..) {
-            out.outgoing.answers.push(Answer { call, result: Err(stopping) });
+            out.outgoing.responses.push(Response { call, result: Err(stopping) });
         }
         for request in self.requests.take_all() {
             let (waiter, error) = match request {
@@ -156,7 +156,7 @@ impl RaftWorker {
                 }
                 PendingRequest::Forwarded(..) | PendingRequest::StorageIds => continue,
             };
-            out.outgoing.answers.push(waiter.answer(Err(error)));
+            out.outgoing.responses.push(waiter.respond(Err(error)));
         }
     }
 
@@ -234,7 +234,7 @@ impl RaftWorker {
                 proposals.push(proposal);
             } else {
                 let reply = Reply::Rejected { reason: Rejection::NotLeader, leader: self.leader };
-                self.on_answer(now, proposal.ticket, reply, out);
+                self.on_reply(now, proposal.ticket, reply, out);
             }
         }
         proposals
@@ -281,7 +281,7 @@ impl RaftWorker {
                 _ => None,
             };
             if let Some(why) = rejection {
-                out.outgoing.answers.push(client.answer(Err(RequestError::NotDone(why))));
+                out.outgoing.responses.push(client.respond(Err(RequestError::NotDone(why))));
                 continue;
             }
             self.requests.set_deadline(ticket, deadline);
@@ -326,7 +326,7 @@ impl RaftWorker {
         let Some(leader) = self.leader else {
             let error = RequestError::NotDone(NotDone::NoLeader);
             self.requests.remove_deadline(client.ticket);
-            out.outgoing.answers.push(client.answer(Err(error)));
+            out.outgoing.responses.push(client.respond(Err(error)));
             return;
         };
         let (node, incarnation) = self.own;
@@ -354,7 +354,7 @@ impl RaftWorker {
                     panic!("only requests of this node's clients have deadlines");
                 }
             };
-            out.outgoing.answers.push(client.answer(Err(error)));
+            out.outgoing.responses.push(client.respond(Err(error)));
         }
     }
 
@@ -407,7 +407,7 @@ impl RaftWorker {
             Effect::DiscardSnapshot { from, id } => {
                 out.fetch.push(FetchItem::Discard { from, id });
             }
-            Effect::Answer { ticket, reply } => self.on_answer(now, ticket, reply, out),
+            Effect::Respond { ticket, reply } => self.on_reply(now, ticket, reply, out),
             Effect::RoleChanged { role, term, leader } => {
                 (self.role, self.term, self.leader) = (role, term, leader);
                 out.outgoing.notices.push(Notice::RoleChanged { role, term, leader });
@@ -445,30 +445,30 @@ impl RaftWorker {
 
     /// Handles the core's reply to a request. If the request has expired, the client already has
     /// its response.
-    fn on_answer<R>(&mut self, now: Time, ticket: Ticket, reply: Reply, out: &mut Output<R>) {
+    fn on_reply<R>(&mut self, now: Time, ticket: Ticket, reply: Reply, out: &mut Output<R>) {
         match self.requests.take(ticket) {
             Some(
                 PendingRequest::Entry(client)
                 | PendingRequest::Read(client)
                 | PendingRequest::Transfer(client),
             ) => {
-                self.answer_client(client, reply, out);
+                self.respond_to_client(client, reply, out);
             }
             Some(PendingRequest::Forwarded(peer, request)) => {
-                answer_peer(peer, request, &reply, out)
+                respond_to_peer(peer, request, &reply, out)
             }
             Some(PendingRequest::StorageIds) => {
                 let pause = match reply {
                     Reply::Rejected { .. } => self.election_timeout,
                     _ => Duration::ZERO,
                 };
-                self.storage_ids.answered(now.after(pause));
+                self.storage_ids.on_reply(now.after(pause));
             }
             None => {}
         }
     }
 
-    fn answer_client<R>(&mut self, client: Waiter, reply: Reply, out: &mut Output<R>) {
+    fn respond_to_client<R>(&mut self, client: Waiter, reply: Reply, out: &mut Output<R>) {
         let result = match reply {
             Reply::Accepted(position) => {
                 out.apply.push(ApplyItem::AwaitPosition { position, waiter: client });
@@ -490,7 +490,7 @@ impl RaftWorker {
             }),
         };
         self.requests.remove_deadline(client.ticket);
-        out.outgoing.answers.push(client.answer(result));
+        out.outgoing.responses.push(client.respond(result));
     }
 }
 
@@ -500,7 +500,7 @@ fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
 
 /// Tells a peer that its forwarded write was rejected. An accepted write needs no response, since
 /// the peer applies the entry itself.
-fn answer_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
+fn respond_to_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
     let Reply::Rejected { reason, leader } = *reply else { return };
     let reason = ForwardRejection::of_proposal(reason)
         .expect("each rejection of a proposal can be sent to a peer");
@@ -678,7 +678,7 @@ impl StorageIds {
     }
 
     /// Handles the core's reply to the change, accepted or rejected.
-    fn answered(&mut self, retry_at: Time) {
+    fn on_reply(&mut self, retry_at: Time) {
         self.is_proposed = false;
         self.retry_at = retry_at;
     }
@@ -689,7 +689,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_expire_in_the_order_of_their_deadlines_unless_they_are_answered() {
+    fn requests_expire_in_deadline_order_unless_completed() {
         let mut requests = PendingRequests::default();
         let (first, second, third) =
             (requests.next_ticket(), requests.next_ticket(), requests.next_ticket());
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn unrecorded_storage_ids_are_proposed_again_only_after_an_answer() {
+    fn unrecorded_storage_ids_are_proposed_again_only_after_a_reply() {
         let mut membership = Membership::of_voters([NodeId(1), NodeId(2)]);
         let mut ids = StorageIds::default();
         assert_eq!(ids.take_change(Time(0)), None);
@@ -736,10 +736,10 @@ mod tests {
             "the first id, and none of a non-member"
         );
         assert_eq!(ids.take_change(Time(0)), None, "an answer is awaited");
-        ids.answered(Time(5));
+        ids.on_reply(Time(5));
         assert_eq!(ids.take_change(Time(4)), None);
         assert_eq!(ids.take_change(Time(5)), Some(change.clone()));
-        ids.answered(Time(6));
+        ids.on_reply(Time(6));
         membership = membership.changed(&change).expect("the change makes sense");
         ids.update_unrecorded(&membership);
         assert_eq!(ids.take_change(Time(6)), None);

@@ -18,7 +18,7 @@ impl fmt::Display for CallId {
     }
 }
 
-/// A client's request. It gets exactly one [`Answer`].
+/// A client's request. It gets exactly one [`Response`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request {
     /// The request's id.
@@ -63,7 +63,7 @@ impl RequestBody {
 
 /// The response to a request.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Answer<R> {
+pub struct Response<R> {
     /// The request's id.
     pub call: CallId,
     /// The outcome.
@@ -152,8 +152,8 @@ pub struct Waiter {
 
 impl Waiter {
     /// Builds this client's response.
-    pub fn answer<R>(self, result: Result<Done<R>, RequestError>) -> Answer<R> {
-        Answer { call: self.call, result }
+    pub fn respond<R>(self, result: Result<Done<R>, RequestError>) -> Response<R> {
+        Response { call: self.call, result }
     }
 }
 

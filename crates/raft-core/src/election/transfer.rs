@@ -188,10 +188,10 @@ impl Raft {
     }
 
     /// Responds to the transfer request, now that the next leader is known.
-    pub(crate) fn answer_transfer(&mut self, leader: NodeId, fx: &mut Effects) {
+    pub(crate) fn finish_transfer(&mut self, leader: NodeId, fx: &mut Effects) {
         let Some(Transfer { ticket: Some(ticket), to, .. }) = self.transfer.take() else { return };
         if leader == to {
-            fx.push(Effect::Answer { ticket, reply: Reply::Transferred(leader) });
+            fx.push(Effect::Respond { ticket, reply: Reply::Transferred(leader) });
         } else {
             self.reject(ticket, Rejection::LeadershipLost, fx);
         }
@@ -230,8 +230,8 @@ impl Raft {
         // receives them before the transfer.
         let two_heartbeats = self.config.heartbeat_interval.saturating_mul(2);
         let rank = |(id, peer): &(&NodeId, &Progress)| {
-            let answers_heartbeats = peer.contact.after(two_heartbeats) > self.now;
-            (answers_heartbeats, peer.applied, peer.matched, std::cmp::Reverse(**id))
+            let acks_heartbeats = peer.contact.after(two_heartbeats) > self.now;
+            (acks_heartbeats, peer.applied, peer.matched, std::cmp::Reverse(**id))
         };
         alive.max_by_key(rank).map(|(id, _)| *id)
     }

@@ -603,8 +603,8 @@ impl Raft {
         let is_not_away = move |peer: &Progress| {
             // A new leader retains the log for all peers. A peer that has not responded to this
             // leader yet may have been away for days.
-            let has_answered = peer.matched > Index::ZERO;
-            let timeout = if has_answered { away.max(INSTALL_TIMEOUT) } else { away };
+            let has_responded = peer.matched > Index::ZERO;
+            let timeout = if has_responded { away.max(INSTALL_TIMEOUT) } else { away };
             peer.removal.is_none() && peer.contact.after(timeout) > self.now
         };
         let first = self.log.summary().first_index();

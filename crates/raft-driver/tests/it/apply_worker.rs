@@ -40,10 +40,15 @@ impl Fixture {
         let mut out = Output::new();
         let mut inbox = ApplyInbox { items: items.into() };
         self.worker.run(&mut inbox, &mut out).expect("the disk works");
-        let tickets: Vec<u64> = out.answered.iter().map(|ticket| ticket.0).collect();
-        let calls: Vec<u64> = out.outgoing.answers.iter().map(|answer| answer.call.0).collect();
+        let tickets: Vec<u64> = out.responded.iter().map(|ticket| ticket.0).collect();
+        let calls: Vec<u64> =
+            out.outgoing.responses.iter().map(|response| response.call.0).collect();
         assert_eq!(tickets, calls, "each answer is reported to the Raft worker");
-        out.outgoing.answers.into_iter().map(|answer| (answer.call.0, answer.result)).collect()
+        out.outgoing
+            .responses
+            .into_iter()
+            .map(|response| (response.call.0, response.result))
+            .collect()
     }
 }
 
@@ -71,7 +76,7 @@ fn written(term: u64, index: u64, text: &str) -> Result<Done<Reply>, RequestErro
 const REPLACED: Result<Done<Reply>, RequestError> = Err(RequestError::NotDone(NotDone::Replaced));
 
 #[test]
-fn a_write_is_answered_when_its_entry_is_applied() {
+fn a_write_completes_when_its_entry_is_applied() {
     let mut fixture = Fixture::new();
     let waits = await_position(5, 1, 2);
     let entries = vec![entry(1, 1, "a"), entry(1, 2, "b")];
@@ -114,7 +119,7 @@ fn waiting_batches_are_applied_together() {
     let mut inbox = ApplyInbox { items: vec![one, waits, two].into() };
     fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
     assert_eq!(out.completions, [Event::Applied(Index(3))]);
-    assert_eq!(out.outgoing.answers.len(), 1);
+    assert_eq!(out.outgoing.responses.len(), 1);
     assert_eq!(fixture.worker.machine().texts().len(), 3);
 }
 
@@ -130,8 +135,8 @@ fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
         ApplyItem::Entries(vec![forwarded(1, earlier_start), forwarded(2, other_node)]),
     ];
     assert_eq!(fixture.run(items), [], "ids of other nodes and earlier incarnations do not match");
-    let answers = fixture.run(vec![ApplyItem::Entries(vec![forwarded(3, own)])]);
-    assert_eq!(answers, [(4, written(1, 3, "f"))]);
+    let responses = fixture.run(vec![ApplyItem::Entries(vec![forwarded(3, own)])]);
+    assert_eq!(responses, [(4, written(1, 3, "f"))]);
     assert_eq!(fixture.run(vec![ApplyItem::Entries(vec![entry(2, 4, "x")])]), []);
 }
 
@@ -152,9 +157,9 @@ fn a_rejected_forwarded_write_is_not_done() {
     let mut fixture = Fixture::new();
     let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
     let reason = Rejection::NotLeader;
-    let answers =
+    let responses =
         fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
-    assert_eq!(answers, [(1, Err(RequestError::NotDone(NotDone::Rejected(reason))))]);
+    assert_eq!(responses, [(1, Err(RequestError::NotDone(NotDone::Rejected(reason))))]);
 }
 
 #[test]
@@ -185,7 +190,7 @@ fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
 }
 
 #[test]
-fn a_stop_answers_all_waiting_clients() {
+fn a_stop_fails_all_waiting_clients() {
     let mut fixture = Fixture::new();
     let proposed = await_position(1, 1, 1);
     assert_eq!(fixture.run(vec![proposed]), []);
@@ -193,7 +198,8 @@ fn a_stop_answers_all_waiting_clients() {
     inbox.items.push_back(await_read(2, 1));
     let mut out = Output::new();
     fixture.worker.abandon(&mut inbox, &mut out);
-    let results: Vec<_> = out.outgoing.answers.into_iter().map(|answer| answer.result).collect();
+    let results: Vec<_> =
+        out.outgoing.responses.into_iter().map(|response| response.result).collect();
     let unknown = Err(RequestError::Unknown(Unknown::Stopping));
     assert_eq!(results, [unknown, Err(RequestError::NotDone(NotDone::Stopping))]);
 }

@@ -40,7 +40,7 @@ fn every_node_accepts_writes_and_reads() {
     for (number, id) in [(1, NodeId(1)), (2, NodeId(2)), (3, NodeId(3))] {
         let text = format!("write {number}");
         let call = cluster.write(id, &text);
-        let Ok(Done::Written { position, reply }) = cluster.answer(id, call) else {
+        let Ok(Done::Written { position, reply }) = cluster.response(id, call) else {
             panic!("the write is answered with its reply");
         };
         assert_eq!(reply.text, text);
@@ -49,7 +49,7 @@ fn every_node_accepts_writes_and_reads() {
             "applied on the node that received the request"
         );
         let read = cluster.ask(id, RequestBody::Read);
-        let Ok(Done::Readable(index)) = cluster.answer(id, read) else {
+        let Ok(Done::Readable(index)) = cluster.response(id, read) else {
             panic!("the read is answered with an index");
         };
         assert!(index >= position.index);
@@ -68,7 +68,7 @@ fn a_leader_with_an_unreadable_snapshot_transfers_its_leadership() {
         cluster.crash(behind);
         for number in 0..40 {
             let call = cluster.write(leader, &format!("{number}"));
-            assert!(cluster.answer(leader, call).is_ok());
+            assert!(cluster.response(leader, call).is_ok());
         }
         cluster.run_for(Duration::from_secs(1));
         cluster.may_fail.insert(leader);
@@ -89,7 +89,7 @@ fn many_writes_share_a_sync() {
     let calls: Vec<CallId> =
         (0..20).map(|number| cluster.write(leader, &format!("write {number}"))).collect();
     for call in calls {
-        assert!(cluster.answer(leader, call).is_ok());
+        assert!(cluster.response(leader, call).is_ok());
     }
     let groups = cluster.nodes[&leader].disks.groups.lock().expect("no thread panicked").len();
     // The log syncs once for each group of writes.
@@ -97,7 +97,7 @@ fn many_writes_share_a_sync() {
 }
 
 #[test]
-fn requests_beyond_the_limit_are_rejected_and_all_others_answered() {
+fn requests_beyond_the_limit_are_rejected_and_all_others_complete() {
     let mut cluster = Cluster::new(3, 3, Limits::default());
     let leader = cluster.leader();
     let calls: Vec<CallId> = (0..ADMITTED_REQUESTS).map(|_| cluster.write(leader, "x")).collect();
@@ -105,7 +105,7 @@ fn requests_beyond_the_limit_are_rejected_and_all_others_answered() {
     let rejected = cluster.driver(leader).submit(CallId(999), deadline, RequestBody::Read);
     assert_eq!(rejected.expect_err("there is no room").requests, ADMITTED_REQUESTS);
     for call in calls {
-        assert!(cluster.answer(leader, call).is_ok());
+        assert!(cluster.response(leader, call).is_ok());
     }
     assert_eq!(cluster.driver(leader).pending_calls(), 0, "all are answered");
 }
@@ -128,7 +128,7 @@ fn storage_ids_are_recorded_when_members_first_connect() {
 }
 
 #[test]
-fn an_isolated_leader_answers_a_write_only_when_its_outcome_is_known() {
+fn an_isolated_leader_responds_to_a_write_only_when_its_outcome_is_known() {
     let mut cluster = Cluster::new(3, 5, Limits::default());
     let old = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
@@ -145,9 +145,9 @@ fn an_isolated_leader_answers_a_write_only_when_its_outcome_is_known() {
         };
         peers.iter().any(leads)
     });
-    assert!(!cluster.answers.contains_key(&(old, lost)), "the write has no outcome yet");
+    assert!(!cluster.responses.contains_key(&(old, lost)), "the write has no outcome yet");
     cluster.cut_links.clear();
-    let rejected = cluster.answer(old, lost);
+    let rejected = cluster.response(old, lost);
     assert_eq!(rejected, Err(RequestError::NotDone(NotDone::Replaced)));
     converge(&mut cluster);
     assert!(cluster.texts(old).iter().all(|(_, text)| text != "lost"));
@@ -163,7 +163,7 @@ fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
     cluster.run_worker(follower, Worker::Raft).expect("the disks work");
     let sent_at = cluster.now;
     cluster.crash(leader);
-    let result = cluster.answer(follower, call);
+    let result = cluster.response(follower, call);
     assert_eq!(result, Err(RequestError::NotDone(NotDone::Replaced)));
     assert!(cluster.now.since(sent_at) < Duration::from_secs(1), "not after the deadline");
 }
@@ -173,8 +173,8 @@ fn without_a_leader_reads_and_writes_are_not_done() {
     let mut cluster = Cluster::new(3, 7, Limits::default());
     let no_leader = Err(RequestError::NotDone(NotDone::NoLeader));
     let (write, read) = (cluster.write(NodeId(1), "x"), cluster.ask(NodeId(1), RequestBody::Read));
-    assert_eq!(cluster.answer(NodeId(1), write), no_leader);
-    assert_eq!(cluster.answer(NodeId(1), read), no_leader);
+    assert_eq!(cluster.response(NodeId(1), write), no_leader);
+    assert_eq!(cluster.response(NodeId(1), read), no_leader);
 }
 
 #[test]
@@ -191,8 +191,8 @@ fn at_its_deadline_a_write_is_unknown_and_a_read_is_not_done() {
     let driver = cluster.driver(leader);
     driver.submit(CallId(901), soon, body).expect("there is room");
     driver.submit(CallId(902), soon, RequestBody::Read).expect("there is room");
-    let write = cluster.answer(leader, CallId(901));
-    let read = cluster.answer(leader, CallId(902));
+    let write = cluster.response(leader, CallId(901));
+    let read = cluster.response(leader, CallId(902));
     assert_eq!(write, Err(RequestError::Unknown(Unknown::TimedOut)));
     assert_eq!(read, Err(RequestError::NotDone(NotDone::TimedOut)));
     assert_eq!(cluster.now, soon);
@@ -204,7 +204,7 @@ fn leadership_is_transferred_on_request() {
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
     let call = cluster.ask(leader, RequestBody::TransferLeadership(None));
-    let Ok(Done::Transferred(next)) = cluster.answer(leader, call) else {
+    let Ok(Done::Transferred(next)) = cluster.response(leader, call) else {
         panic!("the transfer succeeds");
     };
     assert_eq!(cluster.leader(), next);
@@ -212,21 +212,21 @@ fn leadership_is_transferred_on_request() {
 }
 
 #[test]
-fn a_change_of_membership_is_answered_when_it_is_committed() {
+fn a_membership_change_completes_when_it_is_committed() {
     let mut cluster = Cluster::new(3, 10, Limits::default());
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
     let demoted = others(&cluster, leader)[0];
     let change = Change::Steps { steps: vec![Step::Demote(demoted)], leave: Leave::Auto };
     let call = cluster.ask(leader, RequestBody::ChangeMembership(change.clone()));
-    let Ok(Done::Changed(position)) = cluster.answer(leader, call) else {
+    let Ok(Done::Changed(position)) = cluster.response(leader, call) else {
         panic!("the change succeeds");
     };
     let applied = cluster.driver(leader).machine().applied();
     assert!(applied.membership.is_learner(demoted) && applied.position >= position);
     let again = cluster.ask(leader, RequestBody::ChangeMembership(change));
     assert!(matches!(
-        cluster.answer(leader, again),
+        cluster.response(leader, again),
         Err(RequestError::NotDone(NotDone::Rejected(_)))
     ));
 }
@@ -243,7 +243,7 @@ fn a_failed_disk_ends_the_node_and_waiting_writes_are_unknown() {
     let error = cluster.run_worker(leader, Worker::Log).expect_err("the disk fails");
     assert!(matches!(error, Fatal::Log(_)), "{error}");
     let unknown = Err(RequestError::Unknown(Unknown::Stopping));
-    assert_eq!(cluster.answers[&(leader, call)], unknown);
+    assert_eq!(cluster.responses[&(leader, call)], unknown);
     let now = cluster.now;
     let driver = cluster.driver(leader);
     assert!(Worker::ALL.iter().all(|worker| !driver.has_work(*worker, now)));
@@ -260,7 +260,7 @@ fn old_entries_are_served_while_a_snapshot_is_written() {
     cluster.hanging_workers.insert((leader, Worker::Snapshot));
     for number in 0..30 {
         let call = cluster.write(leader, &format!("write {number}"));
-        assert!(cluster.answer(leader, call).is_ok());
+        assert!(cluster.response(leader, call).is_ok());
     }
     let now = cluster.now;
     assert!(cluster.driver(leader).has_work(Worker::Snapshot, now), "one is being written");
@@ -277,14 +277,14 @@ fn a_node_that_missed_purged_entries_gets_a_snapshot() {
     cluster.crash(stopped);
     for number in 0..100 {
         let call = cluster.write(leader, &format!("write {number}"));
-        assert!(cluster.answer(leader, call).is_ok());
+        assert!(cluster.response(leader, call).is_ok());
     }
     cluster.start(stopped);
     converge(&mut cluster);
     assert!(cluster.nodes[&stopped].installs >= 1, "its entries were purged meanwhile");
     assert_eq!(cluster.texts(stopped).len(), 100);
     let call = cluster.write(stopped, "back");
-    assert!(cluster.answer(stopped, call).is_ok());
+    assert!(cluster.response(stopped, call).is_ok());
 }
 
 /// A cluster in which a member installs a snapshot: its log already begins with the snapshot,
@@ -297,7 +297,7 @@ fn cluster_with_installing_member(seed: u64) -> (Cluster, NodeId, NodeId) {
     cluster.crash(stopped);
     for number in 0..40 {
         let call = cluster.write(leader, &format!("{number}"));
-        assert!(cluster.answer(leader, call).is_ok());
+        assert!(cluster.response(leader, call).is_ok());
     }
     cluster.hanging_workers.insert((stopped, Worker::Apply));
     cluster.start(stopped);
@@ -318,7 +318,7 @@ fn a_member_that_installs_a_snapshot_votes_and_stores_entries() {
         let died = cluster.now;
         let next = cluster.leader();
         let call = cluster.write(next, "meanwhile");
-        assert!(cluster.answer(next, call).is_ok(), "seed {seed}: the two are a quorum");
+        assert!(cluster.response(next, call).is_ok(), "seed {seed}: the two are a quorum");
         let took = cluster.now.since(died);
         assert!(took < Duration::from_secs(1), "seed {seed}: it took {took:?}");
         cluster.run_for(Duration::from_secs(30));
@@ -342,7 +342,7 @@ fn entries_stored_during_an_installation_survive_a_power_loss() {
         cluster.crash(leader);
         let next = cluster.leader();
         let call = cluster.write(next, "meanwhile");
-        assert!(cluster.answer(next, call).is_ok(), "seed {seed}: the two are a quorum");
+        assert!(cluster.response(next, call).is_ok(), "seed {seed}: the two are a quorum");
         cluster.crash(next);
         cluster.crash(installing);
         cluster.hanging_workers.clear();
@@ -386,14 +386,14 @@ fn acknowledged_writes_survive_power_losses_between_any_two_steps() {
                 for number in 0..15 {
                     let text = format!("round {round} meanwhile {number}");
                     let call = cluster.write(next, &text);
-                    assert!(cluster.answer(next, call).is_ok(), "seed {seed}: `{text}`");
+                    assert!(cluster.response(next, call).is_ok(), "seed {seed}: `{text}`");
                     acknowledged.push(text);
                 }
             }
             victims.iter().for_each(|id| cluster.start(*id));
             cluster.run_for(Duration::from_secs(6));
             for (id, call, text) in sent {
-                if let Some(Ok(_)) = cluster.answers.get(&(id, call)) {
+                if let Some(Ok(_)) = cluster.responses.get(&(id, call)) {
                     acknowledged.push(text);
                 }
             }

@@ -68,7 +68,7 @@ fn a_forwarded_write_is_applied_exactly_once_whenever_the_leader_crashes() {
 /// Checks the test above: it would notice a client that repeats writes which may have been
 /// done.
 #[test]
-fn a_client_that_repeats_without_an_answer_writes_twice() {
+fn a_client_that_retries_without_a_response_writes_twice() {
     let results = CRASHES.map(|crash| crash_before_each_step(0, crash, Retry::AtCrash));
     assert!(results.concat().iter().any(|(_, times)| *times > 1), "no write was applied twice");
 }
@@ -93,7 +93,7 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(u
     let call = cluster.write(node, TEXT);
     for _ in 0..steps {
         cluster.step();
-        if cluster.answers.contains_key(&(node, call)) {
+        if cluster.responses.contains_key(&(node, call)) {
             return None;
         }
     }
@@ -105,7 +105,7 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(u
         cluster.start(leader);
     }
     let call = if retry == Retry::AtCrash { cluster.write(node, TEXT) } else { call };
-    let calls = write_until_answered(&mut cluster, node, call);
+    let calls = write_until_response(&mut cluster, node, call);
     if !crash.restarts_at_once {
         cluster.leader();
         cluster.start(leader);
@@ -122,9 +122,9 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(u
 }
 
 /// Waits for the answer, and repeats the write while it is not done. Returns the number of calls.
-fn write_until_answered(cluster: &mut Cluster, node: NodeId, mut call: CallId) -> usize {
+fn write_until_response(cluster: &mut Cluster, node: NodeId, mut call: CallId) -> usize {
     for calls in 1..=MAX_CALLS {
-        match cluster.answer(node, call) {
+        match cluster.response(node, call) {
             Ok(_) => return calls,
             Err(RequestError::Unknown(why)) => panic!("the outcome is unknown: {why}"),
             Err(RequestError::NotDone(_)) => {

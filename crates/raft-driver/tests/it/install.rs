@@ -193,7 +193,7 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
 
 /// Terms never decrease along the log, so no entry of an older term can follow the snapshot.
 #[test]
-fn a_write_of_an_older_term_after_the_snapshot_is_answered_as_not_done() {
+fn a_write_of_an_older_term_after_the_snapshot_fails_as_not_done() {
     let mut workers = Workers::new(&disks_behind(1));
     let waiter = Waiter { ticket: Ticket(1), call: CallId(1) };
     let position = Position::new(1, COVERED + 5);
@@ -201,7 +201,7 @@ fn a_write_of_an_older_term_after_the_snapshot_is_answered_as_not_done() {
     let mut random = Random::new(1);
     while workers.run_worker(&mut random).expect("the disks work") {}
     let results: Vec<_> =
-        workers.out.outgoing.answers.into_iter().map(|answer| answer.result).collect();
+        workers.out.outgoing.responses.into_iter().map(|response| response.result).collect();
     assert_eq!(results, [Err(RequestError::NotDone(NotDone::Replaced))]);
 }
 

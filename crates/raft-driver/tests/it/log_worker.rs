@@ -196,8 +196,8 @@ fn the_state_is_flushed_when_the_log_exceeds_its_limit() {
     run_worker(&mut worker, &mut out, 4);
     assert_eq!(out.apply, [ApplyItem::Flush]);
     let bound = PurgeBound { durable: Index(3), ..PurgeBound::default() };
-    let mut answer = LogInbox { purge_bounds: [bound].into(), ..LogInbox::default() };
-    worker.run(&mut answer, &mut out).expect("the disk works");
+    let mut response = LogInbox { purge_bounds: [bound].into(), ..LogInbox::default() };
+    worker.run(&mut response, &mut out).expect("the disk works");
     (5..=6).for_each(|index| run_worker(&mut worker, &mut out, index));
     assert_eq!(out.apply, [ApplyItem::Flush]);
     run_worker(&mut worker, &mut out, 7);

@@ -39,8 +39,8 @@ fn term(cluster: &Cluster) -> Term {
 
 fn write(cluster: &mut Cluster, id: NodeId, text: &str) {
     let call = cluster.write(id, text);
-    let answer = cluster.answer(id, call);
-    assert!(answer.is_ok(), "`{text}` on {id}: {answer:?}");
+    let response = cluster.response(id, call);
+    assert!(response.is_ok(), "`{text}` on {id}: {response:?}");
 }
 
 /// Waits until all nodes have applied the same `writes` entries.
@@ -122,7 +122,7 @@ fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Rang
         write(&mut cluster, next.expect("one of them leads"), "meanwhile");
         cluster.hanging_workers.clear();
         // This write may be done or not.
-        let _ = cluster.answer(leader, hanging);
+        let _ = cluster.response(leader, hanging);
         cluster.run_for(Duration::from_secs(5));
         let texts = [1, 2, 3].map(|id| cluster.texts(NodeId(id)));
         assert!(texts.iter().all(|each| *each == texts[0]), "seed {seed}: {texts:?}");

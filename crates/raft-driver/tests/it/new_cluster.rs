@@ -5,7 +5,7 @@ use raft_core::{
     Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
     Term, Time,
 };
-use raft_driver::request::{Answer, CallId, Done, RequestBody};
+use raft_driver::request::{CallId, Done, RequestBody, Response};
 use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_storage::{LogWrite, StateMachine};
 use testkit::journal::{Journal, command};
@@ -57,9 +57,10 @@ fn the_member_leads_and_keeps_all_entries_of_its_log() {
         let write = RequestBody::Write { format: 1, payload: command("y") };
         driver.submit(CallId(1), Time::NEVER, write).expect("there is room");
         run_until_idle(&mut driver);
-        let answers = driver.take_outgoing().answers;
-        let [Answer { call: CallId(1), result: Ok(Done::Written { .. }) }] = &answers[..] else {
-            panic!("it is not done: {answers:?}");
+        let responses = driver.take_outgoing().responses;
+        let [Response { call: CallId(1), result: Ok(Done::Written { .. }) }] = &responses[..]
+        else {
+            panic!("it is not done: {responses:?}");
         };
     }
 }

@@ -56,7 +56,7 @@ fn submit(worker: &mut RaftWorker, now: Time, deadline: Time, body: RequestBody)
 }
 
 fn results(out: Output<Reply>) -> Vec<Result<Done<Reply>, RequestError>> {
-    out.outgoing.answers.into_iter().map(|answer| answer.result).collect()
+    out.outgoing.responses.into_iter().map(|response| response.result).collect()
 }
 
 /// Node 1 is the leader of term 1. At its election timeout, it became a candidate and wrote its
@@ -150,7 +150,7 @@ fn rejections_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
 }
 
 #[test]
-fn a_stop_answers_all_waiting_and_new_requests() {
+fn a_stop_fails_all_waiting_and_new_requests() {
     let mut worker = worker();
     let read = |call| {
         let call = CallId(call);
@@ -164,21 +164,25 @@ fn a_stop_answers_all_waiting_and_new_requests() {
     let mut inbox = RaftInbox { requests: [read(1)].into(), ..RaftInbox::default() };
     let mut out = Output::<Reply>::new();
     worker.run(Time(0), &mut inbox, &mut out);
-    assert!(out.outgoing.answers.is_empty());
+    assert!(out.outgoing.responses.is_empty());
     inbox.requests.push_back(read(2));
     worker.abandon(&mut inbox, &mut out);
     let stopping = Err(RequestError::NotDone(NotDone::Stopping));
-    let answers: Vec<_> =
-        out.outgoing.answers.into_iter().map(|answer| (answer.call.0, answer.result)).collect();
-    assert_eq!(answers, [(2, stopping.clone()), (1, stopping)]);
+    let responses: Vec<_> = out
+        .outgoing
+        .responses
+        .into_iter()
+        .map(|response| (response.call.0, response.result))
+        .collect();
+    assert_eq!(responses, [(2, stopping.clone()), (1, stopping)]);
 }
 
 #[test]
 fn a_command_larger_than_a_frame_is_rejected() {
     let (mut worker, now) = leader();
     let write = |bytes| RequestBody::Write { format: 1, payload: vec![0; bytes].into() };
-    let answers = results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES + 1)));
-    assert_eq!(answers, [Err(RequestError::NotDone(NotDone::TooLarge))]);
+    let responses = results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES + 1)));
+    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::TooLarge))]);
     assert!(results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES))).is_empty());
 }
 
@@ -218,15 +222,15 @@ fn a_round_is_reported_once_and_not_with_each_heartbeat() {
 fn the_error_of_a_follower_says_whether_there_is_a_leader() {
     let mut worker = worker();
     let transfer = RequestBody::TransferLeadership(None);
-    let answers = results(submit(&mut worker, Time(0), Time::NEVER, transfer.clone()));
-    assert_eq!(answers, [Err(RequestError::NotDone(NotDone::NoLeader))]);
+    let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer.clone()));
+    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::NoLeader))]);
     receive(
         &mut worker,
         message(PEER, Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None }),
     );
-    let answers = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
+    let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
     let rejected = NotDone::Rejected(Rejection::NotLeader);
-    assert_eq!(answers, [Err(RequestError::NotDone(rejected))]);
+    assert_eq!(responses, [Err(RequestError::NotDone(rejected))]);
 }
 
 #[test]
@@ -276,12 +280,12 @@ fn a_leader_puts_the_id_of_a_forwarded_write_into_its_entry() {
 fn a_request_after_its_deadline_or_the_stop_is_not_done() {
     let write = RequestBody::Write { format: 1, payload: command("a") };
     let (mut worker, now) = leader();
-    let answers = results(submit(&mut worker, now, now, write.clone()));
-    assert_eq!(answers, [Err(RequestError::NotDone(NotDone::TimedOut))]);
+    let responses = results(submit(&mut worker, now, now, write.clone()));
+    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::TimedOut))]);
     let error = HandshakeError::Removed { member: NODE.0 };
     receive_at(&mut worker, now, TransportEvent::Rejected { peer: PEER, by_peer: true, error });
-    let answers = results(submit(&mut worker, now, Time::NEVER, write));
-    assert_eq!(answers, [Err(RequestError::NotDone(NotDone::Stopping))]);
+    let responses = results(submit(&mut worker, now, Time::NEVER, write));
+    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::Stopping))]);
 }
 
 /// The message `TimeoutNow` may still arrive at the new leader.
@@ -293,8 +297,8 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
     let timeout_now = Message { from: NODE, to: PEER, term: Term(1), body: Body::TimeoutNow };
     assert_eq!(out.outgoing.frames, [(PEER, Frame::new(FrameBody::Raft(timeout_now)))]);
     let timed_out = now.after(Config::new(NODE, INCARNATION).election_timeout);
-    let answers = results(run(&mut worker, timed_out, RaftInbox::default()));
-    assert_eq!(answers, [Err(RequestError::Unknown(Unknown::TimedOut))]);
+    let responses = results(run(&mut worker, timed_out, RaftInbox::default()));
+    assert_eq!(responses, [Err(RequestError::Unknown(Unknown::TimedOut))]);
 }
 
 /// A leader records the id of each member's data directory in the membership. It must not change the

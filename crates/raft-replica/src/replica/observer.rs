@@ -62,7 +62,7 @@ pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {
             frames = out.outgoing.frames.len(),
             apply = out.apply.len(),
             completions = out.completions.len(),
-            answers = out.outgoing.answers.len(),
+            answers = out.outgoing.responses.len(),
             "turn"
         );
     }

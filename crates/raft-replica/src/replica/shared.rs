@@ -33,7 +33,7 @@ use super::traces::Tracer;
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
 use raft_driver::request::{
-    Answer, CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError,
+    CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError, Response,
 };
 use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 
@@ -436,11 +436,11 @@ impl<R> Shared<R> {
             }
             self.observer.notice(&notice);
         }
-        if !outgoing.answers.is_empty() {
+        if !outgoing.responses.is_empty() {
             let mut calls = lock(&self.calls);
             let complete =
-                |Answer { call, result }| Some((calls.as_mut()?.complete(call)?, result));
-            let answered: Vec<_> = outgoing.answers.drain(..).filter_map(complete).collect();
+                |Response { call, result }| Some((calls.as_mut()?.complete(call)?, result));
+            let answered: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
             drop(calls);
             observer::trace_answers(answered.len());
             for (caller, result) in answered {

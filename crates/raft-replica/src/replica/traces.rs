@@ -186,7 +186,7 @@ impl Tracer {
         }
         self.committed(now, &out.apply, &mut spans);
         self.completed(began, now, &out.completions, &mut spans);
-        for answer in &out.outgoing.answers {
+        for answer in &out.outgoing.responses {
             let Some((trace, start)) = self.calls.remove(&answer.call) else { continue };
             lock(&trace.times).1 = Some(now);
             let name = match answer.result {

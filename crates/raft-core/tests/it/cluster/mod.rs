@@ -133,7 +133,7 @@ impl Cluster {
             Effect::DiscardSnapshot { from, id } => {
                 node.received_snapshots.remove(&(from, id));
             }
-            Effect::Answer { ticket, reply } => self.checker.answer(ticket, &reply)?,
+            Effect::Respond { ticket, reply } => self.checker.response(ticket, &reply)?,
             Effect::Stop(reason) => node.stopped = Some(reason),
             Effect::RoleChanged { .. }
             | Effect::SteppedDown { .. }
@@ -202,8 +202,8 @@ impl Cluster {
     }
 
     /// Whether a request was answered.
-    pub fn is_answered(&self, ticket: Ticket) -> bool {
-        self.checker.is_answered(ticket)
+    pub fn has_response(&self, ticket: Ticket) -> bool {
+        self.checker.has_response(ticket)
     }
 
     /// Performs the automatic work until there is none left.

@@ -98,12 +98,12 @@ impl FuzzCluster {
             let found = self.cluster.nodes[id].status();
             return Some(format!("{id} differs from its leader: {found:?}, {leader:?}"));
         }
-        let unanswered = self.requests.iter().find(|(ticket, id, boots)| {
+        let pending = self.requests.iter().find(|(ticket, id, boots)| {
             let node = &self.cluster.nodes[id];
             let is_same_process = node.raft.is_some() && node.boots == *boots;
-            is_same_process && !self.cluster.is_answered(*ticket)
+            is_same_process && !self.cluster.has_response(*ticket)
         });
-        unanswered.map(|(ticket, id, _)| format!("{ticket} at {id} was never answered"))
+        pending.map(|(ticket, id, _)| format!("{ticket} at {id} was never answered"))
     }
 
     /// Whether a member has the whole log and has applied it, and its leader knows that.

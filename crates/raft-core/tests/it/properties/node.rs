@@ -112,7 +112,7 @@ impl NodeHarness {
             Effect::SendSnapshot { to, id, .. } => self.transfers.push((to, id)),
             Effect::Send(_)
             | Effect::DiscardSnapshot { .. }
-            | Effect::Answer { .. }
+            | Effect::Respond { .. }
             | Effect::RoleChanged { .. }
             | Effect::SteppedDown { .. }
             | Effect::MembershipChanged { .. }
@@ -217,7 +217,7 @@ impl NodeHarness {
                 let to = Some(NodeId(b % 5)).filter(|to| to.0 > 0);
                 self.step(Event::TransferLeadership { ticket: Ticket(a), to });
             }
-            13 => self.answer_fetch(a),
+            13 => self.complete_fetch(a),
             14 => self.finish_snapshot(a),
             15 => {
                 let event = self.snapshot_event(dice);
@@ -236,7 +236,7 @@ impl NodeHarness {
         }
     }
 
-    fn answer_fetch(&mut self, dice: u64) {
+    fn complete_fetch(&mut self, dice: u64) {
         let Some((id, epoch, first, last, may_fail)) = self.fetches.pop_front() else { return };
         let wanted = self.entries.iter().filter(|e| e.index >= first && e.index <= last);
         let found: Vec<Entry> = wanted.take(1 + (dice % 2) as usize).cloned().collect();

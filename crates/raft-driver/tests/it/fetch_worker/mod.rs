@@ -237,7 +237,7 @@ fn a_new_snapshot_from_the_same_sender_starts_at_its_first_chunk() {
 fn a_snapshot_of_a_later_term_replaces_one_that_is_being_received() {
     let mut receiver = Fixture::new(2);
     let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
-    let mut answer = |from, term| {
+    let mut response = |from, term| {
         let header = SnapshotHeader { id: id(1), term: Term(term), meta: meta.clone(), bytes: 0 };
         receiver.run_with(Time(0), FetchItem::Header(NodeId(from), header));
         match receiver.frames(RECEIVER).pop() {
@@ -245,10 +245,10 @@ fn a_snapshot_of_a_later_term_replaces_one_that_is_being_received() {
             other => panic!("no report: {other:?}"),
         }
     };
-    assert_eq!(answer(3, 5), Progress::Receiving);
-    assert_eq!(answer(4, 5), Progress::Failed);
-    assert_eq!(answer(4, 6), Progress::Receiving);
-    assert_eq!(answer(3, 5), Progress::Failed);
+    assert_eq!(response(3, 5), Progress::Receiving);
+    assert_eq!(response(4, 5), Progress::Failed);
+    assert_eq!(response(4, 6), Progress::Receiving);
+    assert_eq!(response(3, 5), Progress::Failed);
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn a_received_snapshot_is_kept_until_it_is_discarded() {
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     assert!(transfer(&mut sender, &mut receiver, 1, 0).is_some());
 
-    let answer = |receiver: &mut Fixture, number| {
+    let response = |receiver: &mut Fixture, number| {
         let header = SnapshotHeader { id: id(number), term: Term(3), meta: bootstrap(), bytes: 0 };
         receiver.run_with(Time(0), FetchItem::Header(SENDER, header));
         match receiver.frames(RECEIVER).pop() {
@@ -374,17 +374,17 @@ fn a_received_snapshot_is_kept_until_it_is_discarded() {
             other => panic!("no report: {other:?}"),
         }
     };
-    assert_eq!(answer(&mut receiver, 2), Progress::Failed);
-    assert_eq!(answer(&mut receiver, 1), Progress::Complete);
+    assert_eq!(response(&mut receiver, 2), Progress::Failed);
+    assert_eq!(response(&mut receiver, 1), Progress::Complete);
     assert!(receiver.store.open_received(SENDER, id(1)).is_ok(), "the first one is still there");
 
     receiver.run_with(Time(0), FetchItem::Discard { from: SENDER, id: id(2) });
     assert_eq!(
-        answer(&mut receiver, 2),
+        response(&mut receiver, 2),
         Progress::Failed,
         "the discarded snapshot was another one"
     );
     receiver.run_with(Time(0), FetchItem::Discard { from: SENDER, id: id(1) });
     assert!(receiver.store.open_received(SENDER, id(1)).is_err());
-    assert_eq!(answer(&mut receiver, 2), Progress::Receiving);
+    assert_eq!(response(&mut receiver, 2), Progress::Receiving);
 }

@@ -74,7 +74,7 @@ fn the_transfer_to_a_receiver_that_takes_one_chunk_at_a_time_continues() {
 }
 
 #[test]
-fn the_transfer_to_a_receiver_that_answers_but_takes_nothing_fails() {
+fn a_transfer_fails_if_the_receiver_responds_but_makes_no_progress() {
     let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
     sender.take_snapshot(20);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });

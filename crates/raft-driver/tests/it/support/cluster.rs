@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Config, Incarnation, Limits, Membership, NodeId, RoleName, SnapshotMeta, Time};
 use raft_driver::queues::Notice;
-use raft_driver::request::{Answer, CallId, Done, RequestBody, RequestError};
+use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
 use raft_driver::{Driver, DriverConfig, Fatal, Worker};
 use raft_net::{Frame, TransportEvent};
 use testkit::Random;
@@ -29,7 +29,7 @@ pub struct Cluster {
     /// Nodes whose errors do not fail the test.
     pub may_fail: BTreeSet<NodeId>,
     /// The answers, by the node that received the request and the number of the call.
-    pub answers: BTreeMap<(NodeId, CallId), Result<Done<Reply>, RequestError>>,
+    pub responses: BTreeMap<(NodeId, CallId), Result<Done<Reply>, RequestError>>,
     frames: VecDeque<InFlight>,
     random: Random,
     bootstrap: SnapshotMeta,
@@ -65,7 +65,7 @@ impl Cluster {
             cut_links: BTreeSet::new(),
             hanging_workers: BTreeSet::new(),
             may_fail: BTreeSet::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             frames: VecDeque::new(),
             random: Random::new(seed),
             bootstrap,
@@ -143,9 +143,9 @@ impl Cluster {
     }
 
     /// Runs until a call is answered, and returns the answer.
-    pub fn answer(&mut self, id: NodeId, call: CallId) -> Result<Done<Reply>, RequestError> {
-        self.run_until(|cluster| cluster.answers.contains_key(&(id, call)));
-        self.answers[&(id, call)].clone()
+    pub fn response(&mut self, id: NodeId, call: CallId) -> Result<Done<Reply>, RequestError> {
+        self.run_until(|cluster| cluster.responses.contains_key(&(id, call)));
+        self.responses[&(id, call)].clone()
     }
 
     /// Runs until all running nodes agree on a leader, and returns it.
@@ -210,8 +210,8 @@ impl Cluster {
             let arrives_at = now.after(DELAY);
             self.frames.push_back(InFlight { arrives_at, from: id, incarnation, to, frame });
         }
-        for Answer { call, result } in outgoing.answers {
-            let before = self.answers.insert((id, call), result);
+        for Response { call, result } in outgoing.responses {
+            let before = self.responses.insert((id, call), result);
             assert!(before.is_none(), "{call} was answered twice");
         }
         let node = self.nodes.get_mut(&id).expect("the node exists");

@@ -60,7 +60,7 @@ pub struct Checker {
     initial_members: Option<Membership>,
     /// The last committed index when each read began.
     reads: BTreeMap<Ticket, Index>,
-    answered: BTreeSet<Ticket>,
+    responded: BTreeSet<Ticket>,
 }
 
 impl Checker {
@@ -290,14 +290,14 @@ impl Checker {
     }
 
     /// Whether a request was answered.
-    pub fn is_answered(&self, ticket: Ticket) -> bool {
-        self.answered.contains(&ticket)
+    pub fn has_response(&self, ticket: Ticket) -> bool {
+        self.responded.contains(&ticket)
     }
 
     /// Checks an answer. Each request is answered once. Linearizable reads (thesis, section 6.4): a
     /// read sees all that was committed when it began.
-    pub fn answer(&mut self, ticket: Ticket, reply: &Reply) -> Outcome {
-        if !self.answered.insert(ticket) {
+    pub fn response(&mut self, ticket: Ticket, reply: &Reply) -> Outcome {
+        if !self.responded.insert(ticket) {
             return Err(format!("answered twice: {ticket}, now by {reply}"));
         }
         match (self.reads.get(&ticket), reply) {

@@ -377,16 +377,16 @@ fn a_read_that_misses_what_was_committed() {
         .expect("nothing is broken");
     checker.read_begins(Ticket(7));
     checker.read_begins(Ticket(8));
-    checker.answer(Ticket(7), &Reply::ReadAt(Index(1))).expect("it sees entry 1");
-    let what = checker.answer(Ticket(8), &Reply::ReadAt(Index(0))).expect_err("stale");
+    checker.response(Ticket(7), &Reply::ReadAt(Index(1))).expect("it sees entry 1");
+    let what = checker.response(Ticket(8), &Reply::ReadAt(Index(0))).expect_err("stale");
     assert!(what.starts_with("stale read"), "it says {what:?}");
-    assert!(checker.is_answered(Ticket(7)) && !checker.is_answered(Ticket(9)));
+    assert!(checker.has_response(Ticket(7)) && !checker.has_response(Ticket(9)));
 }
 
 #[test]
-fn a_request_that_is_answered_twice() {
+fn a_request_with_two_responses() {
     let mut checker = Checker::default();
-    checker.answer(Ticket(1), &Reply::ReadAt(Index(1))).expect("the first answer");
-    let what = checker.answer(Ticket(1), &Reply::ReadAt(Index(1))).expect_err("the second");
+    checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect("the first answer");
+    let what = checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect_err("the second");
     assert!(what.starts_with("answered twice"), "it says {what:?}");
 }
