@@ -101,7 +101,7 @@ impl ApplyCursor {
         self.busy_up_to
     }
 
-    /// Records that a fetch of entries from the disk has begun.
+    /// Records that a fetch of entries from disk has begun.
     fn begin_fetch(&mut self, now: Time, id: u64) {
         if self.in_flight.is_empty() {
             self.busy_since = now;
@@ -283,6 +283,6 @@ impl Raft {
     pub(crate) fn on_fetched_for_state(&mut self, entries: Option<Vec<Entry>>, fx: &mut Effects) {
         let first = Some(self.apply.next());
         let requested = entries.filter(|entries| self.are_in_log(first, entries));
-        self.apply_batch(requested.expect("what is committed and not applied is in the log"), fx);
+        self.apply_batch(requested.expect("committed, unapplied entries are in the log"), fx);
     }
 }

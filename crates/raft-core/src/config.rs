@@ -112,13 +112,13 @@ impl Config {
             return Err(InvalidConfig("id must not be 0"));
         }
         if self.heartbeat_interval < Duration::from_millis(1) {
-            return Err(InvalidConfig("heartbeat_interval must be 1 ms at least"));
+            return Err(InvalidConfig("heartbeat_interval must be at least 1 ms"));
         }
         if self.heartbeat_interval > self.election_timeout / 2 {
-            return Err(InvalidConfig("election_timeout must be two heartbeat intervals at least"));
+            return Err(InvalidConfig("election_timeout must be at least two heartbeat intervals"));
         }
         if self.election_timeout > Duration::from_secs(50) {
-            return Err(InvalidConfig("election_timeout must be 50 s at most"));
+            return Err(InvalidConfig("election_timeout must be at most 50 s"));
         }
         let limits = &self.limits;
         let positive = [
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn an_election_timeout_shorter_than_two_heartbeat_intervals_is_rejected() {
-        let short = Err(InvalidConfig("election_timeout must be two heartbeat intervals at least"));
+        let short = Err(InvalidConfig("election_timeout must be at least two heartbeat intervals"));
         let micros = Duration::from_micros;
         assert_eq!(with_timeouts(micros(2000), micros(1000)), Ok(()));
         assert_eq!(with_timeouts(micros(1999), micros(1000)), short);
@@ -184,9 +184,9 @@ mod tests {
 
     #[test]
     fn settings_that_are_zero_or_too_long_are_rejected() {
-        let too_short = Err(InvalidConfig("heartbeat_interval must be 1 ms at least"));
+        let too_short = Err(InvalidConfig("heartbeat_interval must be at least 1 ms"));
         assert_eq!(with_timeouts(Duration::from_secs(1), Duration::from_micros(999)), too_short);
-        let too_long = Err(InvalidConfig("election_timeout must be 50 s at most"));
+        let too_long = Err(InvalidConfig("election_timeout must be at most 50 s"));
         assert_eq!(with_timeouts(Duration::MAX, Duration::from_secs(1)), too_long);
         assert_eq!(with_timeouts(Duration::from_secs(50), Duration::from_secs(1)), Ok(()));
         let zero_id = Err(InvalidConfig("id must not be 0"));
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn an_error_names_the_setting() {
         let error =
-            validate_with(|config| config.limits.waiting_reads = 0).expect_err("it must not be 0");
+            validate_with(|config| config.limits.waiting_reads = 0).expect_err("zero limit");
         assert_eq!(error.to_string(), "invalid configuration: waiting_reads must not be 0");
     }
 }

@@ -90,7 +90,7 @@ pub enum Effect {
     SteppedDown {
         /// Why.
         reason: StepDownReason,
-        /// The node to which the leadership was transferred, or which has a higher term.
+        /// The node to which leadership was transferred, or which has a higher term.
         other: Option<NodeId>,
     },
     /// A new membership is in effect, possibly uncommitted. The transport connects to new members.
@@ -124,7 +124,7 @@ pub enum Reply {
     Accepted(Position),
     /// A read may be served when this index is applied.
     ReadAt(Index),
-    /// The leadership was transferred to this node.
+    /// Leadership was transferred to this node.
     Transferred(NodeId),
     /// The request was not performed and never will be. There is one exception: after
     /// [`Rejection::TransferTimedOut`], the transfer may still happen.
@@ -181,9 +181,9 @@ pub enum StepDownReason {
     QuorumLost,
     /// The log's disk finished no write for two election timeouts (docs/rules.md, rule 12).
     DiskHangs,
-    /// The state machine hangs, and the leadership was transferred to a healthier node.
+    /// The state machine hangs, and leadership was transferred to a healthier node.
     StateHangs,
-    /// The snapshot cannot be read, and the leadership was transferred to a healthier node.
+    /// The snapshot cannot be read, and leadership was transferred to a healthier node.
     SnapshotUnreadable,
     /// A transfer was requested.
     HandedOver,
@@ -265,12 +265,12 @@ impl StepDownReason {
 impl fmt::Display for StepDownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            StepDownReason::QuorumLost => "no quorum answered within an election timeout",
+            StepDownReason::QuorumLost => "no quorum responded within an election timeout",
             StepDownReason::DiskHangs => "the log's disk hangs",
             StepDownReason::StateHangs => "the state machine hangs",
             StepDownReason::SnapshotUnreadable => "the snapshot cannot be read",
-            StepDownReason::HandedOver => "it was asked to hand over",
-            StepDownReason::NotVoter => "it has no vote any more",
+            StepDownReason::HandedOver => "a leadership transfer was requested",
+            StepDownReason::NotVoter => "it is no longer a voter",
             StepDownReason::LaterTerm => "another node is in a later term",
         })
     }

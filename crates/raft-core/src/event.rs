@@ -64,7 +64,7 @@ pub enum Event {
         /// What to change.
         change: Change,
     },
-    /// Transfer the leadership.
+    /// Transfer leadership.
     TransferLeadership {
         /// Identifies the request in the response.
         ticket: Ticket,

@@ -77,7 +77,7 @@ impl Raft {
     /// Appends entries of this term as one write.
     pub(crate) fn append_entries(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
         let Role::Leader(leader) = &mut self.role else {
-            panic!("only a leader appends entries of its own");
+            panic!("only a leader appends new entries");
         };
         leader.pending_bytes += entries.iter().map(Entry::size).sum::<u64>();
         let write = self.log.append(self.now, entries);

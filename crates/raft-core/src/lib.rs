@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!            messages, completed writes,            write, send, apply,
-//!            proposals, reads, wake-ups             answer, take a snapshot
+//!            proposals, reads, wake-ups             respond, take a snapshot
 //!  caller ───────── Event ─────────▶ Raft::step ───────── Effect ────────▶ caller
 //! ```
 //!

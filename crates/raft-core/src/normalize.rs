@@ -88,7 +88,7 @@ mod tests {
         let config = Config { pre_vote: false, ..Config::new(NodeId(1), Incarnation(1)) };
         let voters = Membership::of_voters([1, 2, 3].map(NodeId));
         let saved = Saved::bootstrap(SnapshotMeta::bootstrap(voters));
-        Raft::restore(config, saved, Time(0)).expect("it starts")
+        Raft::restore(config, saved, Time(0)).expect("restore core")
     }
 
     fn step(raft: &mut Raft, now: u64, event: Event) -> Vec<Effect> {
@@ -104,17 +104,17 @@ mod tests {
     }
 
     /// Becomes the leader of term 1 and gets two commands. The first event comes `first` µs after
-    /// the election deadline, and each further one `pause` µs after the previous one.
-    fn leader(first: u64, pause: u64) -> Raft {
+    /// the election deadline, and each further one `gap` µs after the previous one.
+    fn leader(first: u64, gap: u64) -> Raft {
         let mut raft = fresh();
         let now = raft.next_wakeup().0 + first;
         step(&mut raft, now, Event::Wakeup);
-        step(&mut raft, now + pause, Event::Persisted(WriteSeq(1)));
-        step(&mut raft, now + 2 * pause, message(1, Body::VoteReply { granted: true }));
+        step(&mut raft, now + gap, Event::Persisted(WriteSeq(1)));
+        step(&mut raft, now + 2 * gap, message(1, Body::VoteReply { granted: true }));
         let payload = Bytes::new();
         let command =
             |n| Proposal { ticket: Ticket(n), format: 0, payload: payload.clone(), request: None };
-        step(&mut raft, now + 3 * pause, Event::Propose(vec![command(1), command(2)]));
+        step(&mut raft, now + 3 * gap, Event::Propose(vec![command(1), command(2)]));
         raft
     }
 
@@ -130,16 +130,16 @@ mod tests {
         assert_eq!(effects.iter().filter(|effect| heartbeat(effect)).count(), 2);
     }
 
-    /// Follows node 2, asks it for a read index, and gets the report that its process has ended.
-    /// The first event comes after `first` µs, and each further one `pause` µs after the previous
+    /// Follows node 2, asks it for a read index, and gets the report that its process has exited.
+    /// The first event comes after `first` µs, and each further one `gap` µs after the previous
     /// one.
-    fn follower(first: u64, pause: u64) -> Raft {
+    fn follower(first: u64, gap: u64) -> Raft {
         let mut raft = fresh();
         let heartbeat = Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None };
         step(&mut raft, first, message(1, heartbeat));
-        step(&mut raft, first + pause, Event::Read(Ticket(1)));
+        step(&mut raft, first + gap, Event::Read(Ticket(1)));
         let gone = Event::PeerGone { peer: NodeId(2), incarnation: Incarnation(1) };
-        step(&mut raft, first + 2 * pause, gone);
+        step(&mut raft, first + 2 * gap, gone);
         raft
     }
 

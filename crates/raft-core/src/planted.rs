@@ -99,9 +99,9 @@ pub enum Bug {
     /// Committed entries are applied before they are on this node's disk (etcd-io/raft,
     /// asynchronous storage writes).
     AppliesBeforeDurable,
-    /// Entries from the disk are sent to any peer, without a check whether they were replaced.
+    /// Entries from disk are sent to any peer, without a check whether they were replaced.
     FetchUnchecked,
-    /// A read joins the round of heartbeats that is already in flight (thesis, 6.4).
+    /// A read joins the heartbeat round that is already in flight (thesis, 6.4).
     ReadJoinsRound,
     /// The log after a snapshot is purged while a member installs it (openraft#1706, consul#9609).
     KeepsNothingForSnapshots,
@@ -246,8 +246,8 @@ thread_local! {
     static FETCHES_DURABLE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a function in which leaders fetch durable entries from disk even if they are cached. This is
-/// not a bug: it lets a test replace entries between the fetch and the send.
+/// Runs a function in which leaders fetch durable entries from disk even if they are cached. This
+/// is not a bug: it lets a test replace entries between the fetch and the send.
 pub fn with_durable_fetches<T>(run: impl FnOnce() -> T) -> T {
     struct Restore(bool);
 
@@ -458,8 +458,8 @@ impl ReadRounds {
 }
 
 impl Progress {
-    /// [`Bug::SnapshotAckByTermAlone`]: whether a snapshot acknowledgement is current, and the match
-    /// index that it proves.
+    /// [`Bug::SnapshotAckByTermAlone`]: whether a snapshot acknowledgement is current, and the
+    /// match index that it proves.
     pub(crate) fn accept_any_ack(&self, matched: Index) -> (bool, Index) {
         match self.mode {
             SendMode::Snapshot { index, .. } => (true, matched.max(index)),

@@ -280,14 +280,14 @@ impl Raft {
     /// Asserts the invariants that must hold after every event.
     fn assert_invariants(&self) {
         let summary = self.log.summary();
-        invariant!(summary.base().index <= self.commit, "what was purged is committed");
-        invariant!(self.commit <= summary.last().index, "what is committed is in the log");
+        invariant!(summary.base().index <= self.commit, "purged entries are committed");
+        invariant!(self.commit <= summary.last().index, "committed entries are in the log");
         invariant!(summary.last().term <= self.hard_state.term, "the log is not ahead of the term");
         let durable = self.log.writes().durable();
-        invariant!(durable <= summary.last().index, "what is durable is in the log");
+        invariant!(durable <= summary.last().index, "durable entries are in the log");
         invariant!(
             self.snapshots.newest >= summary.base().index || self.is_installing(),
-            "what was purged is in a snapshot"
+            "purged entries are in a snapshot"
         );
         self.assert_cursor();
     }

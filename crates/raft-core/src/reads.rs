@@ -1,8 +1,7 @@
 //! Linearizable reads with ReadIndex (thesis, section 6.4; docs/rules.md, rule 5).
 //!
-//! The leader confirms its leadership with a round of heartbeats. A read may then be served once
-//! the commit index at the time of its arrival is applied. A follower asks its leader for that
-//! index.
+//! The leader confirms its leadership with a heartbeat round. A read may then be served once the
+//! commit index at the time of its arrival is applied. A follower asks its leader for that index.
 //!
 //! ```text
 //!   reads arrive     a  b        c d e            f
@@ -47,7 +46,7 @@ fn batching_delay(reads: usize) -> Duration {
     }
 }
 
-/// Where a read came from.
+/// Where a read arrived from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ReadOrigin {
     /// The caller.
@@ -56,7 +55,7 @@ pub(crate) enum ReadOrigin {
     Peer(NodeId, RequestId),
 }
 
-/// A read that waits for a round of heartbeats.
+/// A read that waits for a heartbeat round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingRead {
     pub(crate) origin: ReadOrigin,
@@ -67,7 +66,7 @@ pub(crate) struct PendingRead {
 /// The leader's reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ReadRounds {
-    /// The newest round of heartbeats sent in this term.
+    /// The newest heartbeat round sent in this term.
     round: Round,
     /// The reads of the round in flight; empty if there is none.
     pub(crate) in_flight: Vec<PendingRead>,

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::effect::{Effect, Effects, Ignored, Rejection, RoleName};
+use crate::effect::{Effects, Ignored, Rejection, RoleName};
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::raft::Raft;

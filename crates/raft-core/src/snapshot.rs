@@ -159,9 +159,9 @@ impl Raft {
 
     /// Handles a failed snapshot. The retry waits until more entries are applied.
     pub(crate) fn on_snapshot_failed(&mut self) {
-        let pause = (self.config.limits.snapshot_entries / 8).max(1);
+        let backoff = (self.config.limits.snapshot_entries / 8).max(1);
         self.snapshots.taking = false;
-        self.snapshots.not_before = Index(self.apply.applied().0 + pause);
+        self.snapshots.not_before = Index(self.apply.applied().0 + backoff);
     }
 
     /// Purges the log up to the newest snapshot, except for some entries at its end:
@@ -338,7 +338,7 @@ mod tests {
         let membership = Membership::of_voters([1, 2, 3].map(NodeId));
         let saved = Saved::bootstrap(SnapshotMeta::bootstrap(membership.clone()));
         let config = Config::new(NodeId(1), Incarnation(1));
-        let mut raft = Raft::restore(config, saved, Time(0)).expect("it starts");
+        let mut raft = Raft::restore(config, saved, Time(0)).expect("restore core");
         let position = Position { term: Term::LAST, index: Index::LAST };
         let meta = SnapshotMeta { position, membership };
         let (from, id) = (NodeId(2), TransferId::default());

@@ -13,7 +13,7 @@ pub struct Status {
     pub id: NodeId,
     /// Its role.
     pub role: RoleName,
-    /// Term and vote. They may not be on the disk yet.
+    /// Term and vote. They may not be on disk yet.
     pub hard_state: HardState,
     /// The leader of the term, if known.
     pub leader: Option<NodeId>,

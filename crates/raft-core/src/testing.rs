@@ -226,7 +226,7 @@ mod tests {
     fn a_leader_without_a_committed_entry_is_an_error() {
         let mut committed = Committed::default();
         for (index, term) in [(1, 1), (2, 3)] {
-            committed.report(N1, &entry(1, index, "a"), Term(term)).expect("it is the next one");
+            committed.report(N1, &entry(1, index, "a"), Term(term)).expect("report next entry");
         }
         let up_to = |last| move |entry: &Entry| entry.index <= Index(last);
         committed.check_leader(N2, Term(2), up_to(0)).expect_err("entry 1 is missing");

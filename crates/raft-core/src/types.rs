@@ -143,7 +143,7 @@ impl fmt::Display for HardState {
 pub struct Time(pub u64);
 
 impl Time {
-    /// A time that never comes.
+    /// A time that never arrives.
     pub const NEVER: Time = Time(u64::MAX);
 
     /// The time `duration` later, at most [`Time::NEVER`].

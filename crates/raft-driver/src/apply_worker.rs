@@ -24,7 +24,7 @@ pub struct ApplyWorker<S: StateMachine> {
     applied: Position,
     waiters: Waiters,
     /// The state machine may have background work to do.
-    has_upkeep: bool,
+    has_background_work: bool,
     /// A buffer reused by all batches.
     replies: Vec<Option<S::Reply>>,
     failed: bool,
@@ -43,7 +43,7 @@ impl<S: StateMachine> ApplyWorker<S> {
             snapshots,
             own,
             waiters: Waiters::default(),
-            has_upkeep: true,
+            has_background_work: true,
             replies: Vec::new(),
             failed: false,
         }
@@ -56,7 +56,7 @@ impl<S: StateMachine> ApplyWorker<S> {
 
     /// Whether [`ApplyWorker::idle`] would do something.
     pub fn has_idle_work(&self, inbox: &ApplyInbox) -> bool {
-        self.has_upkeep && !self.failed && !self.has_work(inbox)
+        self.has_background_work && !self.failed && !self.has_work(inbox)
     }
 
     /// Lets the state machine do some background work. Call this when input has briefly stopped,
@@ -71,7 +71,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         }
         let result = self.machine.idle();
         self.failed = result.is_err();
-        self.has_upkeep = result.map_err(Fatal::State)?;
+        self.has_background_work = result.map_err(Fatal::State)?;
         Ok(())
     }
 
@@ -226,7 +226,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         }
         self.replies = replies;
         self.applied = last;
-        self.has_upkeep = true;
+        self.has_background_work = true;
         out.completions.push(Event::Applied(last.index));
         self.serve_reads(out);
         Ok(())
@@ -338,7 +338,7 @@ impl<S: StateMachine> ApplyWorker<S> {
         self.machine.install(source.as_mut())?;
         assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
         self.machine.finish_install()?;
-        self.has_upkeep = true;
+        self.has_background_work = true;
         self.respond_for_covered(meta.position, out);
         let durable = self.machine.durable()?;
         out.purge_bounds.push(PurgeBound { durable, snapshot: index });
@@ -416,7 +416,7 @@ impl Waiters {
             }
         }
         let before = self.all.insert(ticket, (waiter, awaited));
-        assert!(before.is_none(), "request {ticket} waits already");
+        assert!(before.is_none(), "request {ticket} is already waiting");
     }
 
     /// Removes the client with this ticket.

@@ -177,7 +177,7 @@ impl<S: StateMachine> Driver<S> {
         let outgoing = std::mem::take(&mut self.output.outgoing);
         for response in &outgoing.responses {
             let caller = self.calls.complete(response.call);
-            assert!(caller.is_some(), "a request has one answer");
+            assert!(caller.is_some(), "a request has one response");
         }
         outgoing
     }

@@ -40,12 +40,12 @@ pub enum OpenError {
     #[error(transparent)]
     Restore(#[from] RestoreError),
     /// The operating system could not spawn a thread.
-    #[error("a thread cannot be started: {0}; raise the limit of threads")]
+    #[error("cannot spawn a thread: {0}; raise the thread limit")]
     Thread(std::io::Error),
     /// The state was built from different entries than those in the log.
     #[error(
         "the state has applied entry {applied}, but the log holds another one there: \
-         state and log are not of the same member; remove this member and add it anew"
+         state and log belong to different members; remove this member and add it again"
     )]
     StateOfAnotherLog {
         /// The last entry that the state has applied.
@@ -53,8 +53,8 @@ pub enum OpenError {
     },
     /// A node that was removed, or has not joined yet, cannot seed a new cluster.
     #[error(
-        "no new cluster can be made of member {0:x}: it is no member by its own log, for it was \
-         removed or has not caught up since it was added; take another member's directory"
+        "cannot force a new cluster from member {0:x}: its log does not list it, since it was \
+         removed or has not caught up since it was added; use another member's data directory"
     )]
     NotAMember(NodeId),
 }

@@ -42,7 +42,7 @@ pub(crate) fn force_new_cluster(
         payload: next.encode(),
         request: None,
     };
-    saved.log.append(&entry).expect("it follows on the last entry, in a later term");
+    saved.log.append(&entry).expect("the entry continues the log in a later term");
     saved.hard_state = hard_state;
     log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(vec![entry])])?;
     Ok(())

@@ -3,9 +3,9 @@
 //! effects.
 //!
 //! The work is split among five workers. Each is a struct whose `run` method processes its inbox
-//! and returns the results in an [`queues::Output`], which is then routed to other workers, peers and
-//! clients. The crate has no threads, clocks or sockets. A node runs the workers on threads; a test
-//! runs them in any order, and can simulate a crash between any two runs.
+//! and returns the results in an [`queues::Output`], which is then routed to other workers, peers
+//! and clients. The crate has no threads, clocks or sockets. A node runs the workers on threads; a
+//! test runs them in any order, and can simulate a crash between any two runs.
 //!
 //! ```text
 //!   clients, peers, clock ─▶ ┌──────┐ ─ frames, responses ─▶

@@ -116,7 +116,7 @@ impl LogWorker {
         self.store.idle().map_err(|error| self.fail(error))
     }
 
-    /// The size of the log on the disk, in bytes.
+    /// The size of the log on disk, in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.store.size_bytes()
     }
@@ -126,7 +126,7 @@ impl LogWorker {
         let mut group = Vec::new();
         let mut install = None;
         while let Some(Write { seq, op }) = inbox.writes.pop_front() {
-            assert_eq!(seq.0, self.last.0 + 1, "writes come in order, none is left out");
+            assert_eq!(seq.0, self.last.0 + 1, "writes come in order, without gaps");
             match op {
                 WriteOp::Install { from, id, meta } => {
                     install = Some((seq, from, id, meta));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   worker ── run ─▶ Output ── route ─▶ Inboxes of the other workers
-//!                      └─ outgoing: frames, answers, notices
+//!                      └─ outgoing: frames, responses, notices
 //! ```
 //!
 //! A frame is a message to another node. A [`Ticket`] is this node's id for a client request.
@@ -341,7 +341,7 @@ impl<R> Output<R> {
 
     /// Whether a worker must be woken for its part of this output.
     pub fn is_urgent_for(&self, worker: Worker) -> bool {
-        // Clients that wait for an entry can be registered when the entry comes.
+        // Clients that wait for an entry can be registered when the entry arrives.
         let can_wait = |item: &ApplyItem| {
             matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(..))
         };
@@ -432,7 +432,7 @@ pub enum Notice {
     SteppedDown {
         /// Why.
         reason: StepDownReason,
-        /// The node to which the leadership was transferred, or which has a higher term.
+        /// The node to which leadership was transferred, or which has a higher term.
         other: Option<NodeId>,
     },
     /// See [`raft_core::Effect::MembershipChanged`].
@@ -449,8 +449,8 @@ pub enum Notice {
         /// Why.
         reason: Ignored,
     },
-    /// This leader began a round of heartbeats: to confirm reads, or to inform a removed peer of
-    /// its removal. In a cluster of one member there are no rounds.
+    /// This leader began a heartbeat round: to confirm reads, or to inform a removed peer of its
+    /// removal. In a cluster of one member there are no rounds.
     RoundBegun(Round),
     /// A peer and this node rejected each other.
     PeerRejected {

@@ -56,7 +56,7 @@ pub struct RaftWorker {
     requests: PendingRequests,
     forwards: ReceivedForwards,
     storage_ids: StorageIds,
-    /// The newest round of heartbeats that was sent, and its term.
+    /// The newest heartbeat round that was sent, and its term.
     newest_round: (Term, Round),
     /// The node must stop. The core gets no more requests.
     is_stopping: bool,
@@ -458,11 +458,11 @@ impl RaftWorker {
                 respond_to_peer(peer, request, &reply, out)
             }
             Some(PendingRequest::StorageIds) => {
-                let pause = match reply {
+                let backoff = match reply {
                     Reply::Rejected { .. } => self.election_timeout,
                     _ => Duration::ZERO,
                 };
-                self.storage_ids.on_reply(now.after(pause));
+                self.storage_ids.on_reply(now.after(backoff));
             }
             None => {}
         }
@@ -556,7 +556,7 @@ impl PendingRequests {
     /// Adds a request, before it is passed to the core.
     fn add(&mut self, ticket: Ticket, request: PendingRequest) {
         let before = self.pending.insert(ticket, request);
-        assert!(before.is_none(), "request {ticket} was made already");
+        assert!(before.is_none(), "request {ticket} was already made");
     }
 
     /// Removes a completed request; `None` if it has already expired.
@@ -735,12 +735,12 @@ mod tests {
             Some(change.clone()),
             "the first id, and none of a non-member"
         );
-        assert_eq!(ids.take_change(Time(0)), None, "an answer is awaited");
+        assert_eq!(ids.take_change(Time(0)), None, "a reply is pending");
         ids.on_reply(Time(5));
         assert_eq!(ids.take_change(Time(4)), None);
         assert_eq!(ids.take_change(Time(5)), Some(change.clone()));
         ids.on_reply(Time(6));
-        membership = membership.changed(&change).expect("the change makes sense");
+        membership = membership.changed(&change).expect("apply membership change");
         ids.update_unrecorded(&membership);
         assert_eq!(ids.take_change(Time(6)), None);
     }

@@ -44,8 +44,8 @@ pub enum RequestBody {
     Read,
     /// Change the membership. Only the leader accepts this.
     ChangeMembership(Change),
-    /// Transfer the leadership to this voter. With `None`, the leader chooses the reachable voter
-    /// that has applied the most entries. Only the leader accepts this.
+    /// Transfer leadership to this voter. With `None`, the leader chooses the reachable voter that
+    /// has applied the most entries. Only the leader accepts this.
     TransferLeadership(Option<NodeId>),
 }
 
@@ -84,7 +84,7 @@ pub enum Done<R> {
     Readable(Index),
     /// The membership change is committed.
     Changed(Position),
-    /// The leadership was transferred. This is the new leader.
+    /// Leadership was transferred. This is the new leader.
     Transferred(NodeId),
 }
 
@@ -117,13 +117,13 @@ pub enum NotDone {
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,
     /// The command exceeds [`MAX_COMMAND_BYTES`].
-    #[error("the command is larger than nodes can send each other; write less at once")]
+    #[error("the command exceeds the maximum message size; split it into smaller writes")]
     TooLarge,
     /// The deadline has passed, and the request changed nothing.
     #[error("request timed out; try again later")]
     TimedOut,
     /// The node is stopping.
-    #[error("the node is stopping; ask another one")]
+    #[error("the node is stopping; try another node")]
     Stopping,
 }
 
@@ -214,7 +214,7 @@ impl<C> PendingCalls<C> {
             return Err(TooManyRequests { requests, bytes: self.bytes });
         }
         let before = self.calls.insert(call, (caller, bytes));
-        assert!(before.is_none(), "request {call} is pending already");
+        assert!(before.is_none(), "request {call} is already pending");
         self.bytes += bytes;
         Ok(())
     }

@@ -77,7 +77,7 @@ impl Raft {
     pub(crate) fn write_hard_state(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
         let keeps_vote = self.hard_state.vote.is_none() || self.hard_state.vote == vote;
-        invariant!(term > self.hard_state.term || keeps_vote, "one vote a term");
+        invariant!(term > self.hard_state.term || keeps_vote, "one vote per term");
         if term > self.hard_state.term {
             self.outbox.clear();
         }

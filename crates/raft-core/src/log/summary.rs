@@ -74,7 +74,7 @@ impl fmt::Display for BrokenLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             BrokenLog::Gap { last, found } => {
-                write!(f, "entry {found} does not follow on entry {last}")
+                write!(f, "entry {found} does not follow entry {last}")
             }
             BrokenLog::TermDecreases(at) => write!(f, "the term decreases at entry {at}"),
             BrokenLog::BadMembership(at) => {
@@ -359,7 +359,7 @@ impl History {
     /// The membership at an index, which must not be before the log's base.
     pub(crate) fn at(&self, index: Index) -> &Membership {
         let after = self.list.partition_point(|(start, _)| *start <= index);
-        assert!(after > 0, "the index lies before the start of the log");
+        assert!(after > 0, "the index is before the start of the log");
         &self.list[after - 1].1
     }
 }
@@ -463,7 +463,7 @@ mod tests {
     #[test]
     fn errors_name_the_entry() {
         let gap = BrokenLog::Gap { last: Index(4), found: Index(6) };
-        assert_eq!(gap.to_string(), "entry 6 does not follow on entry 4");
+        assert_eq!(gap.to_string(), "entry 6 does not follow entry 4");
         let later = BrokenLog::UnknownKind(Position::new(2, 7)).to_string();
         assert!(later.contains("entry 7@2") && later.ends_with("upgrade this node"), "{later}");
     }

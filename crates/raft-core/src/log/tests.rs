@@ -1,5 +1,5 @@
 //! Compares summary, cache and pending writes with a model of two lists: the log after all issued
-//! writes, and the log on the disk.
+//! writes, and the log on disk.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -117,7 +117,7 @@ struct Model {
     disk: List,
     writes: Vec<Write>,
     applied: u64,
-    /// The entries up to here were on the disk at the last start, and are not in memory.
+    /// The entries up to here were on disk at the last start, and are not in memory.
     restored: u64,
     /// The number of entries created so far, from which each gets a unique payload.
     created: u64,
@@ -157,7 +157,7 @@ impl Model {
         let entries = (0..u64::from(count)).map(entry).collect();
         self.created += u64::from(count);
         let (last, epoch) = (self.memory.last(), self.log.epoch());
-        let write = self.log.append(Time(0), entries).expect("they continue the log");
+        let write = self.log.append(Time(0), entries).expect("append entry");
         self.restored = self.restored.min(first - 1);
         let raised = u64::from(first <= last);
         assert_eq!(self.log.epoch(), epoch + raised, "only a replacement raises the epoch");
@@ -272,7 +272,7 @@ impl Model {
             let agree = memory.agrees_up_to(&self.disk);
             prop_assert!(durable == agree || (purging && durable >= agree.min(memory.base)));
         }
-        prop_assert!(durable <= memory.last(), "what is durable is in the log");
+        prop_assert!(durable <= memory.last(), "durable entries are in the log");
         Ok(())
     }
 }

@@ -43,7 +43,7 @@ pub enum Step {
     Promote(NodeId),
     /// Makes a voter a learner.
     Demote(NodeId),
-    /// Removes a member. Its id is never used again.
+    /// Removes a member. Its id is never reused.
     Remove(NodeId),
     /// Replaces the caller's data about a member.
     SetContext {
@@ -226,16 +226,16 @@ impl fmt::Display for InvalidChange {
         match self {
             InvalidChange::Empty => f.write_str("nothing would change"),
             InvalidChange::NodeZero => f.write_str("0 is not a valid node id"),
-            InvalidChange::AlreadyMember(id) => write!(f, "{id} is a member already"),
+            InvalidChange::AlreadyMember(id) => write!(f, "{id} is already a member"),
             InvalidChange::NotMember(id) => write!(f, "{id} is not a member"),
-            InvalidChange::AlreadyVoter(id) => write!(f, "{id} is a voter already"),
+            InvalidChange::AlreadyVoter(id) => write!(f, "{id} is already a voter"),
             InvalidChange::NotVoter(id) => write!(f, "{id} is not a voter"),
             InvalidChange::IdUsed(id) => {
-                write!(f, "{id} was removed once, and ids are never used again")
+                write!(f, "{id} was removed, and ids are never reused")
             }
             InvalidChange::OtherStorage(id) => write!(f, "{id} has another data directory"),
             InvalidChange::NoVoters => f.write_str("no voter would be left"),
-            InvalidChange::NotJoint => f.write_str("the cluster is in no joint phase"),
+            InvalidChange::NotJoint => f.write_str("the cluster is not in a joint phase"),
             InvalidChange::Joint => f.write_str("a joint phase has to end first"),
         }
     }

@@ -96,11 +96,11 @@ impl Membership {
             _ => return Err(MembershipDecodeError("unknown end of the joint phase")),
         };
         if !reader.rest.is_empty() {
-            return Err(MembershipDecodeError("more bytes follow"));
+            return Err(MembershipDecodeError("trailing bytes"));
         }
         let membership = Membership { members, voters, outgoing, leaving, removed, leave };
         if !membership.is_valid() {
-            return Err(MembershipDecodeError("it contradicts itself"));
+            return Err(MembershipDecodeError("inconsistent contents"));
         }
         Ok(membership)
     }
@@ -113,7 +113,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], MembershipDecodeError> {
         let (taken, rest) =
-            self.rest.split_at_checked(length).ok_or(MembershipDecodeError("it is truncated"))?;
+            self.rest.split_at_checked(length).ok_or(MembershipDecodeError("truncated"))?;
         self.rest = rest;
         Ok(taken)
     }

@@ -45,7 +45,7 @@ pub struct Membership {
     pub outgoing: BTreeSet<NodeId>,
     /// The members that are removed when the joint phase ends.
     pub leaving: BTreeSet<NodeId>,
-    /// The ids of removed members. They are never used again.
+    /// The ids of removed members. They are never reused.
     pub removed: BTreeSet<NodeId>,
     /// How the joint phase ends.
     pub leave: Leave,
@@ -261,9 +261,9 @@ mod tests {
             change(&mut membership);
             assert!(!membership.is_valid(), "{what}: {membership}");
         };
-        rejects("a voter is no member", |it| _ = it.voters.insert(NodeId(5)));
-        rejects("an outgoing voter is no member", |it| _ = it.outgoing.insert(NodeId(5)));
-        rejects("a leaving node is no member", |it| _ = it.leaving.insert(NodeId(5)));
+        rejects("a voter is not a member", |it| _ = it.voters.insert(NodeId(5)));
+        rejects("an outgoing voter is not a member", |it| _ = it.outgoing.insert(NodeId(5)));
+        rejects("a leaving node is not a member", |it| _ = it.leaving.insert(NodeId(5)));
         rejects("a member was removed", |it| _ = it.removed.insert(NodeId(4)));
         rejects("a member is leaving outside a joint phase", |it| it.outgoing.clear());
         rejects("a voter is leaving", |it| _ = it.leaving.insert(NodeId(3)));

@@ -229,7 +229,7 @@ impl Raft {
         self.counter += 1;
         let transfer = TransferId { incarnation: self.config.incarnation, counter: self.counter };
         let index = self.snapshots.newest;
-        invariant!(index >= self.log.summary().base().index, "what was purged is in a snapshot");
+        invariant!(index >= self.log.summary().base().index, "purged entries are in a snapshot");
         let term = self.hard_state.term;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
@@ -623,7 +623,7 @@ enum Need {
     Nothing,
     /// Entries from memory, up to and including this one.
     Entries(Index),
-    /// Entries from the disk, up to and including this one.
+    /// Entries from disk, up to and including this one.
     Fetch(Index),
     /// A snapshot, since the log no longer has the entries.
     Snapshot,
@@ -776,12 +776,12 @@ mod tests {
         let membership = Membership::of_voters([NodeId(1)]);
         let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
         for entry in [(3, 2), (4, 2), (5, 3)].map(entry) {
-            log.append(&entry).expect("they are consecutive");
+            log.append(&entry).expect("append entry");
         }
         let hard_state = HardState { term: Term(3), vote: None };
         let (applied, committed, snapshot) = (Index(2), Index(2), Index(2));
         let saved = Saved { hard_state, log, applied, committed, snapshot };
-        Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("it fits")
+        Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("restore core")
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Tests the start of a core from the saved state. If the parts of the state contradict each other,
-//! synced data is lost, and the node refuses to start.
+//! Tests restoring a core from its saved state. If the state is inconsistent, synced data was lost,
+//! and the node refuses to start.
 
 use bytes::Bytes;
 use raft_core::{
@@ -17,7 +17,7 @@ fn entry(index: u64) -> Entry {
 fn saved() -> Saved {
     let membership = Membership::of_voters([1, 2, 3].map(NodeId));
     let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
-    [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("they are consecutive"));
+    [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("append entry"));
     let hard_state = HardState { term: Term(2), vote: None };
     let (applied, committed, snapshot) = (Index(3), Index(2), Index(2));
     Saved { hard_state, log, applied, committed, snapshot }
@@ -38,7 +38,7 @@ fn rejects(error: RestoreError, change: impl Fn(&mut Saved)) {
 
 #[test]
 fn a_consistent_state_is_accepted() {
-    let status = restore(|_| ()).expect("it fits together").status();
+    let status = restore(|_| ()).expect("restore core").status();
     assert_eq!((status.commit, status.applied), (Index(3), Index(3)));
     assert_eq!((status.base, status.last), (Position::new(1, 2), Position::new(2, 4)));
 }
@@ -46,7 +46,7 @@ fn a_consistent_state_is_accepted() {
 #[test]
 fn known_commits_are_applied_at_once() {
     for (committed, commit_after_start) in [(2, 3), (3, 3), (4, 4), (9, 4)] {
-        let mut raft = restore(|saved| saved.committed = Index(committed)).expect("it fits");
+        let mut raft = restore(|saved| saved.committed = Index(committed)).expect("restore core");
         assert_eq!(raft.status().commit, Index(commit_after_start));
         let mut effects = Effects::new();
         raft.step(Time(0), Event::Wakeup, &mut effects);
@@ -97,7 +97,7 @@ fn a_gap_between_the_newest_snapshot_and_the_log_is_rejected() {
 /// the state after a crash. An older snapshot then purges nothing.
 #[test]
 fn a_snapshot_ahead_of_the_state_is_accepted() {
-    let mut raft = restore(|saved| saved.snapshot = Index(4)).expect("it fits together");
+    let mut raft = restore(|saved| saved.snapshot = Index(4)).expect("restore core");
     let membership = Membership::of_voters([1, 2, 3].map(NodeId));
     let older = SnapshotMeta { position: Position::new(2, 3), membership };
     let mut effects = Effects::new();
@@ -113,7 +113,7 @@ fn a_start_waits_for_a_leader_for_one_to_one_and_a_half_election_timeouts() {
     let waits = |incarnation| {
         let config = Config::new(NodeId(1), Incarnation(incarnation));
         let timeout = config.election_timeout.as_micros() as u64;
-        let raft = Raft::restore(config, saved(), Time(70)).expect("it fits together");
+        let raft = Raft::restore(config, saved(), Time(70)).expect("restore core");
         (raft.next_wakeup().0 - 70) as f64 / timeout as f64
     };
     let all: Vec<f64> = (1..100).map(waits).collect();
@@ -122,17 +122,18 @@ fn a_start_waits_for_a_leader_for_one_to_one_and_a_half_election_timeouts() {
 }
 
 #[test]
-fn errors_say_what_is_lost_and_what_to_do() {
-    let message = |change: fn(&mut Saved)| restore(change).expect_err("it is lost").to_string();
+fn errors_name_the_loss_and_the_remedy() {
+    let message =
+        |change: fn(&mut Saved)| restore(change).expect_err("restore with lost data").to_string();
     let ahead = message(|saved| saved.applied = Index(5));
     assert_eq!(
         ahead,
         "the state has applied entry 5 but the log ends at 4: synced entries are lost; \
-         remove this member and add it anew"
+         remove this member and add it again"
     );
     let hard_state = message(|saved| saved.hard_state.term = Term(1));
     assert!(
-        hard_state.ends_with("the hard state is lost; remove this member and add it anew"),
+        hard_state.ends_with("the hard state is lost; remove this member and add it again"),
         "{hard_state}"
     );
 }

@@ -2,9 +2,9 @@
 //! above every step. The output of the nodes is compared with the text in the file. The safety
 //! properties are checked after every event.
 //!
-//! The commands are described in `tests/it/commands/mod.rs`. After a change of the protocol,
-//! `UPDATE_GOLDENFILES=1 cargo test -p balsa-raft-core --test it scripts` writes the new outputs. Read
-//! the difference before you keep it.
+//! The commands are described in `tests/it/commands/mod.rs`. After a protocol change,
+//! `UPDATE_GOLDENFILES=1 cargo test -p balsa-raft-core --test it scripts` rewrites the expected
+//! output. Review the diff before committing it.
 //!
 //! Tests of the same cluster with random events are in `tests/it/fuzz`.
 
@@ -17,5 +17,5 @@ use crate::commands;
 test_each_path! { in "./crates/raft-core/tests/scripts" => run }
 
 fn run(script: &Path) {
-    goldenscript::run(&mut commands::Runner::default(), script).expect("the script runs");
+    goldenscript::run(&mut commands::Runner::default(), script).expect("run golden script");
 }

@@ -1,4 +1,4 @@
-//! Tests of the apply worker: which answer each client gets.
+//! Tests of the apply worker: which response each client gets.
 
 use raft_core::{
     Entry, Event, Incarnation, Index, Membership, NodeId, Position, Rejection, RequestId,
@@ -23,11 +23,11 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        Fixture::with_upkeep(0)
+        Fixture::with_background_work(0)
     }
 
     /// A worker whose state machine has background work for this many idle runs.
-    fn with_upkeep(upkeep: u64) -> Fixture {
+    fn with_background_work(upkeep: u64) -> Fixture {
         let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NODE]));
         let mut stores = Disks::new(1, bootstrap).open();
         stores.machine.upkeep = upkeep;
@@ -35,15 +35,15 @@ impl Fixture {
         Fixture { worker }
     }
 
-    /// Runs the worker with these items. Returns the answers with their tickets.
+    /// Runs the worker with these items. Returns the responses with their tickets.
     fn run(&mut self, items: Vec<ApplyItem>) -> Vec<(u64, Result<Done<Reply>, RequestError>)> {
         let mut out = Output::new();
         let mut inbox = ApplyInbox { items: items.into() };
-        self.worker.run(&mut inbox, &mut out).expect("the disk works");
+        self.worker.run(&mut inbox, &mut out).expect("run worker");
         let tickets: Vec<u64> = out.responded.iter().map(|ticket| ticket.0).collect();
         let calls: Vec<u64> =
             out.outgoing.responses.iter().map(|response| response.call.0).collect();
-        assert_eq!(tickets, calls, "each answer is reported to the Raft worker");
+        assert_eq!(tickets, calls, "each response is reported to the Raft worker");
         out.outgoing
             .responses
             .into_iter()
@@ -72,7 +72,7 @@ fn written(term: u64, index: u64, text: &str) -> Result<Done<Reply>, RequestErro
     Ok(Done::Written { position: Position::new(term, index), reply })
 }
 
-/// The answer if another entry has replaced that of the write.
+/// The response if another entry has replaced that of the write.
 const REPLACED: Result<Done<Reply>, RequestError> = Err(RequestError::NotDone(NotDone::Replaced));
 
 #[test]
@@ -117,7 +117,7 @@ fn waiting_batches_are_applied_together() {
     let two = ApplyItem::Entries(vec![entry(1, 2, "b"), entry(1, 3, "c")]);
     let mut out = Output::new();
     let mut inbox = ApplyInbox { items: vec![one, waits, two].into() };
-    fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+    fixture.worker.run(&mut inbox, &mut out).expect("run worker");
     assert_eq!(out.completions, [Event::Applied(Index(3))]);
     assert_eq!(out.outgoing.responses.len(), 1);
     assert_eq!(fixture.worker.machine().texts().len(), 3);
@@ -213,19 +213,19 @@ fn a_flush_includes_the_entries_that_wait_with_it() {
     inbox.items.push_back(ApplyItem::Flush);
     inbox.items.push_back(ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")]));
     let mut out = Output::new();
-    fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+    fixture.worker.run(&mut inbox, &mut out).expect("run worker");
     let bound = PurgeBound { durable: Index(2), ..PurgeBound::default() };
     assert_eq!(out.purge_bounds, [bound]);
-    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(2));
+    assert_eq!(fixture.worker.machine().durable().expect("read durable index"), Index(2));
 }
 
 #[test]
 fn after_a_flush_no_entry_must_be_applied_again() {
     let mut fixture = Fixture::new();
     fixture.run(vec![ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")])]);
-    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(0));
-    fixture.worker.flush().expect("the disk works");
-    assert_eq!(fixture.worker.machine().durable().expect("reads"), Index(2));
+    assert_eq!(fixture.worker.machine().durable().expect("read durable index"), Index(0));
+    fixture.worker.flush().expect("flush state");
+    assert_eq!(fixture.worker.machine().durable().expect("read durable index"), Index(2));
 }
 
 #[test]
@@ -241,25 +241,25 @@ fn a_written_snapshot_flushes_the_state_only_if_needed() {
         let mut inbox = ApplyInbox::default();
         inbox.items.push_back(ApplyItem::SnapshotWritten(written.clone()));
         let mut out = Output::new();
-        fixture.worker.run(&mut inbox, &mut out).expect("the disk works");
+        fixture.worker.run(&mut inbox, &mut out).expect("run worker");
         assert_eq!(out.purge_bounds, [bound]);
     }
 }
 
 #[test]
-fn an_idle_worker_does_the_upkeep_of_the_state_machine() {
-    let mut fixture = Fixture::with_upkeep(3);
+fn an_idle_worker_does_the_background_work_of_the_state_machine() {
+    let mut fixture = Fixture::with_background_work(3);
     let mut waiting = ApplyInbox::default();
     waiting.items.push_back(ApplyItem::Entries(vec![entry(1, 1, "a")]));
     assert!(!fixture.worker.has_idle_work(&waiting), "entries come first");
 
     let none = ApplyInbox::default();
     for left in [2, 1, 0] {
-        assert!(fixture.worker.has_idle_work(&none), "there may be upkeep");
-        fixture.worker.idle().expect("the disk works");
+        assert!(fixture.worker.has_idle_work(&none), "there may be background work");
+        fixture.worker.idle().expect("do idle work");
         assert_eq!(fixture.worker.machine().upkeep, left);
     }
     assert!(!fixture.worker.has_idle_work(&none), "all is done");
-    fixture.worker.run(&mut waiting, &mut Output::new()).expect("the disk works");
-    assert!(fixture.worker.has_idle_work(&none), "new entries may need upkeep");
+    fixture.worker.run(&mut waiting, &mut Output::new()).expect("run worker");
+    assert!(fixture.worker.has_idle_work(&none), "new entries may need background work");
 }

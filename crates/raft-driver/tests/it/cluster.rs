@@ -41,7 +41,7 @@ fn every_node_accepts_writes_and_reads() {
         let text = format!("write {number}");
         let call = cluster.write(id, &text);
         let Ok(Done::Written { position, reply }) = cluster.response(id, call) else {
-            panic!("the write is answered with its reply");
+            panic!("expected the reply to the write");
         };
         assert_eq!(reply.text, text);
         assert!(
@@ -50,7 +50,7 @@ fn every_node_accepts_writes_and_reads() {
         );
         let read = cluster.ask(id, RequestBody::Read);
         let Ok(Done::Readable(index)) = cluster.response(id, read) else {
-            panic!("the read is answered with an index");
+            panic!("expected a read index");
         };
         assert!(index >= position.index);
     }
@@ -58,7 +58,7 @@ fn every_node_accepts_writes_and_reads() {
     assert_eq!(cluster.texts(NodeId(1)).len(), 3);
 }
 
-/// A follower needs a snapshot, and the snapshot of the leader is damaged.
+/// A follower needs a snapshot, and the leader's snapshot is corrupt.
 #[test]
 fn a_leader_with_an_unreadable_snapshot_transfers_its_leadership() {
     for seed in 20..25 {
@@ -85,13 +85,13 @@ fn many_writes_share_a_sync() {
     let mut cluster = Cluster::new(3, 2, Limits::default());
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
-    let before = cluster.nodes[&leader].disks.groups.lock().expect("no thread panicked").len();
+    let before = cluster.nodes[&leader].disks.groups.lock().expect("lock mutex").len();
     let calls: Vec<CallId> =
         (0..20).map(|number| cluster.write(leader, &format!("write {number}"))).collect();
     for call in calls {
         assert!(cluster.response(leader, call).is_ok());
     }
-    let groups = cluster.nodes[&leader].disks.groups.lock().expect("no thread panicked").len();
+    let groups = cluster.nodes[&leader].disks.groups.lock().expect("lock mutex").len();
     // The log syncs once for each group of writes.
     assert_eq!(groups - before, 1, "20 writes, one sync");
 }
@@ -103,15 +103,15 @@ fn requests_beyond_the_limit_are_rejected_and_all_others_complete() {
     let calls: Vec<CallId> = (0..ADMITTED_REQUESTS).map(|_| cluster.write(leader, "x")).collect();
     let deadline = cluster.now.after(Duration::from_secs(1));
     let rejected = cluster.driver(leader).submit(CallId(999), deadline, RequestBody::Read);
-    assert_eq!(rejected.expect_err("there is no room").requests, ADMITTED_REQUESTS);
+    assert_eq!(rejected.expect_err("admission limit reached").requests, ADMITTED_REQUESTS);
     for call in calls {
         assert!(cluster.response(leader, call).is_ok());
     }
-    assert_eq!(cluster.driver(leader).pending_calls(), 0, "all are answered");
+    assert_eq!(cluster.driver(leader).pending_calls(), 0, "no request is pending");
 }
 
-/// A storage id identifies the data directory of a member. In these tests it is equal to the id of the
-/// node.
+/// A storage id identifies the data directory of a member. In these tests it is equal to the id of
+/// the node.
 #[test]
 fn storage_ids_are_recorded_when_members_first_connect() {
     let mut cluster = Cluster::new(3, 4, Limits::default());
@@ -140,7 +140,7 @@ fn an_isolated_leader_responds_to_a_write_only_when_its_outcome_is_known() {
     let lost = cluster.write(old, "lost");
     cluster.run_until(|cluster| {
         let leads = |id: &NodeId| {
-            let driver = cluster.nodes[id].driver.as_ref().expect("the node runs");
+            let driver = cluster.nodes[id].driver.as_ref().expect("node is running");
             driver.status().role == RoleName::Leader
         };
         peers.iter().any(leads)
@@ -160,7 +160,7 @@ fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
     cluster.run_for(Duration::from_secs(3));
     let follower = others(&cluster, leader)[0];
     let call = cluster.write(follower, "forwarded");
-    cluster.run_worker(follower, Worker::Raft).expect("the disks work");
+    cluster.run_worker(follower, Worker::Raft).expect("run worker");
     let sent_at = cluster.now;
     cluster.crash(leader);
     let result = cluster.response(follower, call);
@@ -189,8 +189,8 @@ fn at_its_deadline_a_write_is_unknown_and_a_read_is_not_done() {
     let soon = cluster.now.after(Duration::from_millis(200));
     let body = RequestBody::Write { format: 1, payload: journal::command("late") };
     let driver = cluster.driver(leader);
-    driver.submit(CallId(901), soon, body).expect("there is room");
-    driver.submit(CallId(902), soon, RequestBody::Read).expect("there is room");
+    driver.submit(CallId(901), soon, body).expect("submit request");
+    driver.submit(CallId(902), soon, RequestBody::Read).expect("submit request");
     let write = cluster.response(leader, CallId(901));
     let read = cluster.response(leader, CallId(902));
     assert_eq!(write, Err(RequestError::Unknown(Unknown::TimedOut)));

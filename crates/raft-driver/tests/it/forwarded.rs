@@ -1,9 +1,9 @@
 //! Tests of a forwarded write whose leader crashes at any moment.
 //!
-//! A forwarded write takes a number of steps: runs of workers, and arrivals of frames. The test
-//! repeats the same write and crashes the leader before the first step, then before the second,
-//! and so on. The write must be applied exactly once. The client repeats it if the error says that
-//! it was not done; there must be no other error.
+//! A forwarded write takes a number of steps: worker runs and frame deliveries. The test repeats
+//! the same write and crashes the leader before the first step, then before the second, and so on.
+//! The write must be applied exactly once. The client retries if the error is "not done"; there
+//! must be no other error.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,8 +27,8 @@ const TEXT: &str = "forwarded";
 /// How the leader crashes.
 #[derive(Clone, Copy, Debug)]
 struct Crash {
-    /// Whether the frames that it has sent still arrive, as after `kill -9`. After a loss of
-    /// power they do not.
+    /// Whether the frames that it has sent still arrive, as after `kill -9`. After a power loss
+    /// they do not.
     frames_arrive: bool,
     /// Whether it restarts before another node is elected.
     restarts_at_once: bool,
@@ -41,10 +41,10 @@ const CRASHES: [Crash; 4] = [
     Crash { frames_arrive: true, restarts_at_once: true },
 ];
 
-/// When a client repeats its write.
+/// When a client retries its write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
-    /// Only after errors that say that the write was not done.
+    /// Only after "not done" errors.
     WhereSafe,
     /// Also when the leader crashes, although the write may have been done.
     AtCrash,
@@ -65,8 +65,7 @@ fn a_forwarded_write_is_applied_exactly_once_whenever_the_leader_crashes() {
     assert!(numbers_of_calls.is_superset(&[1, 2].into()), "some writes are lost, and some are not");
 }
 
-/// Checks the test above: it would notice a client that repeats writes which may have been
-/// done.
+/// Checks that the test above would catch a client that retries writes with an unknown outcome.
 #[test]
 fn a_client_that_retries_without_a_response_writes_twice() {
     let results = CRASHES.map(|crash| crash_before_each_step(0, crash, Retry::AtCrash));
@@ -82,7 +81,7 @@ fn crash_before_each_step(seed: u64, crash: Crash, retry: Retry) -> Vec<(usize, 
     results
 }
 
-/// Crashes the leader after `steps` steps of a write. Returns `None` if the write was answered
+/// Crashes the leader after `steps` steps of a write. Returns `None` if the write completed
 /// earlier.
 fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(usize, usize)> {
     let mut cluster = Cluster::new(3, seed, Limits::default());
@@ -121,7 +120,7 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(u
     Some((calls, times[0]))
 }
 
-/// Waits for the answer, and repeats the write while it is not done. Returns the number of calls.
+/// Waits for the response, retrying while the write is not done. Returns the number of calls.
 fn write_until_response(cluster: &mut Cluster, node: NodeId, mut call: CallId) -> usize {
     for calls in 1..=MAX_CALLS {
         match cluster.response(node, call) {

@@ -1,5 +1,5 @@
-//! Tests of the installation of a received snapshot, with a loss of power between any two runs
-//! of the workers.
+//! Tests of the installation of a received snapshot, with a power loss between any two runs of the
+//! workers.
 
 use raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
@@ -37,12 +37,12 @@ fn disks_behind(seed: u64) -> Disks {
     let disks = Disks::new(seed, bootstrap());
     let Stores { mut log, mut machine, snapshots } = disks.open();
     let entries: Vec<_> = (1..=4).map(|index| entry(1, index, "old")).collect();
-    machine.apply(&entries[..2], &|_| true, &mut Vec::new()).expect("applies");
-    machine.flush().expect("the disk works");
+    machine.apply(&entries[..2], &|_| true, &mut Vec::new()).expect("apply entries");
+    machine.flush().expect("flush state");
     take_snapshot(&mut machine, snapshots.as_ref());
     let hard_state = HardState { term: Term(3), vote: None };
     log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)])
-        .expect("the disk works");
+        .expect("write to store");
     disks
 }
 
@@ -52,14 +52,14 @@ fn receive_snapshot(store: &dyn SnapshotStore) -> SnapshotMeta {
     let Stores { mut machine, snapshots, .. } = sender.open();
     let entries: Vec<_> =
         (1..=COVERED).map(|index| entry(1 + index / 3, index, &format!("new {index}"))).collect();
-    machine.apply(&entries, &|_| true, &mut Vec::new()).expect("applies");
+    machine.apply(&entries, &|_| true, &mut Vec::new()).expect("apply entries");
     let meta = take_snapshot(&mut machine, snapshots.as_ref());
-    let mut source = snapshots.open_newest().expect("it was just finished");
-    let mut received = store.receive(SENDER, ID, meta.clone()).expect("the disk works");
-    while let Some(chunk) = source.next_chunk(100).expect("the disk works") {
-        received.write(&chunk).expect("the disk works");
+    let mut source = snapshots.open_newest().expect("open newest snapshot");
+    let mut received = store.receive(SENDER, ID, meta.clone()).expect("start receiving snapshot");
+    while let Some(chunk) = source.next_chunk(100).expect("read snapshot chunk") {
+        received.write(&chunk).expect("write to store");
     }
-    received.finish().expect("the snapshot is whole");
+    received.finish().expect("finish snapshot");
     meta
 }
 
@@ -73,7 +73,8 @@ struct Workers {
 }
 
 impl Workers {
-    /// A node whose log worker shall install the snapshot, and then write a vote and an entry.
+    /// A node whose log worker is about to install the snapshot, and then write a vote and an
+    /// entry.
     fn new(disks: &Disks) -> Workers {
         let Stores { log, machine, snapshots } = disks.open();
         let meta = receive_snapshot(snapshots.as_ref());
@@ -151,7 +152,7 @@ struct Acknowledged {
     later_writes: bool,
 }
 
-/// What the start after a crash found on the disks.
+/// What recovery found on the disks after a crash.
 struct Found {
     /// The log began with the snapshot, and the state was still the old one.
     had_old_state: bool,
@@ -199,7 +200,7 @@ fn a_write_of_an_older_term_after_the_snapshot_fails_as_not_done() {
     let position = Position::new(1, COVERED + 5);
     workers.inboxes.apply.items.push_front(ApplyItem::AwaitPosition { position, waiter });
     let mut random = Random::new(1);
-    while workers.run_worker(&mut random).expect("the disks work") {}
+    while workers.run_worker(&mut random).expect("run worker") {}
     let results: Vec<_> =
         workers.out.outgoing.responses.into_iter().map(|response| response.result).collect();
     assert_eq!(results, [Err(RequestError::NotDone(NotDone::Replaced))]);
@@ -217,7 +218,7 @@ fn a_crash_that_deletes_the_state_leaves_the_old_data_or_the_new() {
     (0..30).for_each(|seed| _ = crash_after_each_run(seed, true));
 }
 
-/// Returns how many times the start found a new log and an old state.
+/// Returns how many times recovery found a new log and an old state.
 fn crash_after_each_run(seed: u64, loses_state: bool) -> u64 {
     let mut with_old_state = 0;
     for crash_after in 0.. {
@@ -225,7 +226,7 @@ fn crash_after_each_run(seed: u64, loses_state: bool) -> u64 {
         let mut workers = Workers::new(&disks);
         let mut random = Random::new(seed);
         let mut runs = 0;
-        while runs < crash_after && workers.run_worker(&mut random).expect("the disks work") {
+        while runs < crash_after && workers.run_worker(&mut random).expect("run worker") {
             runs += 1;
         }
         let (acknowledged, over) = (workers.acknowledged(), workers.is_over());

@@ -57,8 +57,8 @@ fn all_waiting_writes_are_one_group() {
     let mut out = Output::<()>::new();
     let mut inbox = inbox(1, vec![hard_state(1), append(1, 1), append(1, 2), append(1, 3)]);
     assert!(worker.has_work(&inbox));
-    worker.run(&mut inbox, &mut out).expect("the disk works");
-    assert_eq!(*disks.groups.lock().expect("no thread panicked"), [4]);
+    worker.run(&mut inbox, &mut out).expect("run worker");
+    assert_eq!(*disks.groups.lock().expect("lock mutex"), [4]);
     assert_eq!(out.completions, [Event::Persisted(WriteSeq(4))]);
     assert!(!worker.has_work(&inbox));
 }
@@ -69,29 +69,29 @@ fn the_idle_work_of_the_log_is_done_once_after_each_write() {
     let mut worker = worker(&disks);
     let none = LogInbox::default();
     assert!(worker.has_idle_work(&none), "the log may have work after a start");
-    worker.idle(&none).expect("the disk works");
+    worker.idle(&none).expect("do idle work");
     assert!(!worker.has_idle_work(&none), "nothing was written since the last time");
     let mut inbox = inbox(1, vec![hard_state(1)]);
-    worker.run(&mut inbox, &mut Output::<()>::new()).expect("the disk works");
+    worker.run(&mut inbox, &mut Output::<()>::new()).expect("run worker");
     assert!(worker.has_idle_work(&inbox));
-    worker.idle(&inbox).expect("the disk works");
+    worker.idle(&inbox).expect("do idle work");
     assert!(!worker.has_idle_work(&inbox));
-    assert_eq!(disks.counters.lock().expect("no thread panicked").idle_calls, 2);
+    assert_eq!(disks.counters.lock().expect("lock mutex").idle_calls, 2);
 }
 
 #[test]
 fn the_log_gets_the_commit_index_with_a_write_or_when_idle() {
     let disks = Disks::new(1, bootstrap());
     let mut worker = worker(&disks);
-    let committed = || disks.counters.lock().expect("no thread panicked").committed;
+    let committed = || disks.counters.lock().expect("lock mutex").committed;
     let mut inbox = inbox(1, vec![append(1, 1), append(1, 2)]);
     inbox.committed = Index(1);
-    worker.run(&mut inbox, &mut Output::<()>::new()).expect("the disk works");
+    worker.run(&mut inbox, &mut Output::<()>::new()).expect("run worker");
     assert_eq!(committed(), Index(1));
-    worker.idle(&inbox).expect("the disk works");
+    worker.idle(&inbox).expect("do idle work");
     inbox.committed = Index(2);
     assert!(worker.has_idle_work(&inbox));
-    worker.idle(&inbox).expect("the disk works");
+    worker.idle(&inbox).expect("do idle work");
     assert_eq!(committed(), Index(2));
     assert!(!worker.has_idle_work(&inbox));
 }
@@ -101,17 +101,17 @@ fn a_vote_is_written() {
     let disks = Disks::new(1, bootstrap());
     let hard_state = HardState { term: Term(3), vote: Some(NodeId(2)) };
     let mut inbox = inbox(1, vec![WriteOp::HardState(hard_state)]);
-    worker(&disks).run(&mut inbox, &mut Output::<()>::new()).expect("the disk works");
+    worker(&disks).run(&mut inbox, &mut Output::<()>::new()).expect("run worker");
     assert_eq!(disks.open_log().recovered().hard_state, hard_state);
 }
 
 #[test]
-fn an_installation_is_a_group_of_its_own() {
+fn an_installation_is_a_separate_group() {
     let disks = Disks::new(1, bootstrap());
     let snapshots = disks.open_snapshots();
-    let mut received = snapshots.receive(SENDER, ID, meta(1, 9)).expect("the disk works");
-    received.write(&Chunk::new("state", 0, Bytes::new(), true, true)).expect("the disk works");
-    received.finish().expect("the snapshot is whole");
+    let mut received = snapshots.receive(SENDER, ID, meta(1, 9)).expect("start receiving snapshot");
+    received.write(&Chunk::new("state", 0, Bytes::new(), true, true)).expect("write to store");
+    received.finish().expect("finish snapshot");
     let mut worker = LogWorker::new(
         disks.open_log(),
         snapshots.clone(),
@@ -121,18 +121,18 @@ fn an_installation_is_a_group_of_its_own() {
     let mut out = Output::<()>::new();
     let mut inbox = inbox(1, vec![hard_state(1), append(1, 1), install(9), append(1, 10)]);
 
-    worker.run(&mut inbox, &mut out).expect("the disks work");
+    worker.run(&mut inbox, &mut out).expect("run worker");
     let persisted = |seq| Event::Persisted(WriteSeq(seq));
     assert_eq!(out.completions, [persisted(2), persisted(3)]);
     assert_eq!(snapshots.newest(), Some(meta(1, 9)));
     let discards = |item: &FetchItem| matches!(item, FetchItem::Discard { from: SENDER, id: ID });
     assert!(out.fetch.iter().any(discards), "the received copy can be deleted: {:?}", out.fetch);
 
-    worker.run(&mut inbox, &mut out).expect("the disks work");
+    worker.run(&mut inbox, &mut out).expect("run worker");
     assert_eq!(out.completions[2..], [persisted(4)]);
     let log = disks.open_log().recovered().log.clone();
     assert_eq!((log.base(), log.last()), (Position::new(1, 9), Position::new(1, 10)));
-    assert_eq!(*disks.groups.lock().expect("no thread panicked"), [2, 1, 1]);
+    assert_eq!(*disks.groups.lock().expect("lock mutex"), [2, 1, 1]);
 }
 
 /// The log may be purged up to the lower one of the two indexes in a `PurgeBound`.
@@ -144,7 +144,7 @@ fn a_purge_deletes_entries_covered_by_the_state_and_a_snapshot() {
     let mut inbox = inbox(1, vec![append(1, 1), append(1, 2), WriteOp::Purge(meta(1, 1))]);
     let bound = PurgeBound { durable: Index(1), snapshot: Index(2) };
     inbox.purge_bounds.push_back(bound);
-    worker.run(&mut inbox, &mut out).expect("the disk works");
+    worker.run(&mut inbox, &mut out).expect("run worker");
     assert_eq!(disks.open_log().recovered().log.base(), Position::new(1, 1));
 }
 
@@ -184,7 +184,7 @@ fn the_state_is_flushed_when_the_log_exceeds_its_limit() {
     assert_eq!(2 * size, MAX_UNFLUSHED_BYTES);
     let run_worker = |worker: &mut LogWorker, out: &mut Output<()>, index| {
         let mut inbox = inbox(index, vec![append(1, index)]);
-        worker.run(&mut inbox, out).expect("the disk works");
+        worker.run(&mut inbox, out).expect("run worker");
     };
 
     (1..=2).for_each(|index| run_worker(&mut worker, &mut out, index));
@@ -197,7 +197,7 @@ fn the_state_is_flushed_when_the_log_exceeds_its_limit() {
     assert_eq!(out.apply, [ApplyItem::Flush]);
     let bound = PurgeBound { durable: Index(3), ..PurgeBound::default() };
     let mut response = LogInbox { purge_bounds: [bound].into(), ..LogInbox::default() };
-    worker.run(&mut response, &mut out).expect("the disk works");
+    worker.run(&mut response, &mut out).expect("run worker");
     (5..=6).for_each(|index| run_worker(&mut worker, &mut out, index));
     assert_eq!(out.apply, [ApplyItem::Flush]);
     run_worker(&mut worker, &mut out, 7);

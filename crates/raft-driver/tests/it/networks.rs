@@ -13,10 +13,10 @@ use crate::support::cluster::Cluster;
 /// How many seconds a fault lasts.
 const SECONDS: usize = 60;
 
-/// The longest time until another node leads, if the disk of the leader hangs.
+/// The longest time until another node leads, if the leader's disk hangs.
 const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
-/// The longest time until another node leads, if the state machine of the leader hangs.
+/// The longest time until another node leads, if the leader's state machine hangs.
 const MAX_WITH_HUNG_STATE_MACHINE: Duration = Duration::from_secs(11);
 
 /// The longest time for which a flapping link is up or down, in milliseconds.
@@ -99,7 +99,7 @@ fn a_flapping_link_starts_no_new_term() {
     }
 }
 
-/// Lets a worker of the leader hang. Another node must lead within `max_duration`, and no write
+/// Hangs one of the leader's workers. Another node must lead within `max_duration`, and no write
 /// may be lost.
 fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Range<u64>) {
     for seed in seeds {
@@ -109,7 +109,7 @@ fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Rang
         let hanging = cluster.write(leader, "hanging");
         cluster.run_until(|cluster| {
             others.iter().any(|id| {
-                let driver = cluster.nodes[id].driver.as_ref().expect("it runs");
+                let driver = cluster.nodes[id].driver.as_ref().expect("node is running");
                 driver.status().leader == Some(*id)
             })
         });

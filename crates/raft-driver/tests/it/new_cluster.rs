@@ -24,9 +24,9 @@ fn survivor() -> Disks {
     let hard_state = HardState { term: Term(2), vote: Some(NodeId(3)) };
     let entries: Vec<Entry> = (1..=7).map(|index| entry(2, index, "x")).collect();
     let written = [LogWrite::HardState(hard_state), LogWrite::Append(entries.clone())];
-    stores.log.write(&written).expect("the disk works");
-    stores.machine.apply(&entries[..5], &|_| true, &mut Vec::new()).expect("the disk works");
-    stores.machine.flush().expect("the disk works");
+    stores.log.write(&written).expect("write to store");
+    stores.machine.apply(&entries[..5], &|_| true, &mut Vec::new()).expect("apply entries");
+    stores.machine.flush().expect("flush state");
     disks
 }
 
@@ -39,9 +39,9 @@ fn open(disks: &Disks, force_new_cluster: bool) -> Result<Driver<Journal>, OpenE
 #[test]
 fn the_member_leads_and_keeps_all_entries_of_its_log() {
     let mut disks = survivor();
-    // The node crashes directly after the first start, and then starts without the flag.
+    // The node crashes directly after the first start, and then starts without the setting.
     for force in [true, false] {
-        let mut driver = open(&disks, force).expect("it starts");
+        let mut driver = open(&disks, force).expect("open driver");
         assert_eq!(driver.status().last, Position::new(3, 8), "one entry was appended");
         if force {
             drop(driver);
@@ -55,27 +55,27 @@ fn the_member_leads_and_keeps_all_entries_of_its_log() {
         assert_eq!(driver.machine().texts().len(), 7);
 
         let write = RequestBody::Write { format: 1, payload: command("y") };
-        driver.submit(CallId(1), Time::NEVER, write).expect("there is room");
+        driver.submit(CallId(1), Time::NEVER, write).expect("submit request");
         run_until_idle(&mut driver);
         let responses = driver.take_outgoing().responses;
         let [Response { call: CallId(1), result: Ok(Done::Written { .. }) }] = &responses[..]
         else {
-            panic!("it is not done: {responses:?}");
+            panic!("the write failed: {responses:?}");
         };
     }
 }
 
 #[test]
-fn a_second_start_with_the_flag_appends_nothing() {
+fn a_second_start_with_the_setting_appends_nothing() {
     let disks = survivor();
-    let last = open(&disks, true).expect("it starts").status().last;
-    assert_eq!(open(&disks, true).expect("it starts").status().last, last);
+    let last = open(&disks, true).expect("open driver").status().last;
+    assert_eq!(open(&disks, true).expect("open driver").status().last, last);
 }
 
 #[test]
 fn a_node_without_a_membership_cannot_become_a_cluster() {
     let disks = Disks::new(1, SnapshotMeta::default());
-    let rejected = open(&disks, true).err().expect("it has not joined yet");
+    let rejected = open(&disks, true).err().expect("a node that has not joined is rejected");
     assert!(matches!(rejected, OpenError::NotAMember(OWN)), "{rejected}");
-    open(&disks, false).expect("it waits for a leader");
+    open(&disks, false).expect("open without the setting");
 }

@@ -27,7 +27,7 @@ fn worker() -> RaftWorker {
     let voters = Membership::of_voters([1, 2, 3].map(NodeId));
     let saved = Saved::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
-    let raft = Raft::restore(config.clone(), saved, Time(0)).expect("it starts");
+    let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
     RaftWorker::new(raft, &config, None)
 }
 
@@ -60,8 +60,8 @@ fn results(out: Output<Reply>) -> Vec<Result<Done<Reply>, RequestError>> {
 }
 
 /// Node 1 is the leader of term 1. At its election timeout, it became a candidate and wrote its
-/// vote. Then it got the vote of node 2, and wrote the first entry of its term. Returns the worker
-/// with the time of the election.
+/// vote. Then it got node 2's vote, and wrote the first entry of its term. Returns the worker with
+/// the time of the election.
 fn elected() -> (RaftWorker, Time) {
     let mut worker = worker();
     let now = worker.next_wakeup();
@@ -199,7 +199,7 @@ fn a_read_waits_until_its_index_is_applied() {
     assert_eq!(results(read(&mut worker, 2)), [Ok(Done::Readable(Index(1)))]);
 }
 
-/// A read begins a round of heartbeats, which confirms that the leader still leads. The regular
+/// A read begins a heartbeat round, which confirms that the leader still leads. The regular
 /// heartbeats begin no round.
 #[test]
 fn a_round_is_reported_once_and_not_with_each_heartbeat() {
@@ -301,8 +301,8 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
     assert_eq!(responses, [Err(RequestError::Unknown(Unknown::TimedOut))]);
 }
 
-/// A leader records the id of each member's data directory in the membership. It must not change the
-/// membership before it has committed an entry of its term.
+/// A leader records the id of each member's data directory in the membership. It must not change
+/// the membership before it has committed an entry of its term.
 #[test]
 fn storage_ids_are_proposed_again_some_time_after_a_rejection() {
     let (mut worker, now) = elected();

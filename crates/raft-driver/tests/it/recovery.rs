@@ -1,4 +1,4 @@
-//! Tests of a start with log, state and snapshots that fit together, and with some that do not.
+//! Tests recovery from consistent and inconsistent logs, states and snapshots.
 
 use raft_core::{
     Config, Entry, HardState, Incarnation, Index, Membership, NodeId, Position, RestoreError,
@@ -25,22 +25,22 @@ fn disks(log: &[LogWrite], applied: &[Entry]) -> Disks {
     let disks = Disks::new(1, bootstrap());
     let mut stores = disks.open();
     let hard_state = LogWrite::HardState(HardState { term: Term(2), vote: None });
-    stores.log.write(&[hard_state]).expect("the disk works");
-    stores.log.write(log).expect("the disk works");
+    stores.log.write(&[hard_state]).expect("write to store");
+    stores.log.write(log).expect("write to store");
     if !applied.is_empty() {
-        stores.machine.apply(applied, &|_| true, &mut Vec::new()).expect("the disk works");
+        stores.machine.apply(applied, &|_| true, &mut Vec::new()).expect("apply entries");
     }
-    stores.machine.flush().expect("the disk works");
+    stores.machine.flush().expect("flush state");
     disks
 }
 
 /// Takes a snapshot of the applied state.
 fn take_snapshot(disks: &Disks) {
     let Stores { mut machine, snapshots, .. } = disks.open();
-    let mut sink = snapshots.create().expect("the disk works");
-    let job = machine.prepare_snapshot().expect("the disk works");
-    let meta = job.run(sink.as_mut()).expect("the disk works");
-    sink.finish(meta).expect("the disk works");
+    let mut sink = snapshots.create().expect("create snapshot");
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
+    let meta = job.run(sink.as_mut()).expect("write snapshot");
+    sink.finish(meta).expect("finish snapshot");
 }
 
 fn config() -> DriverConfig {
@@ -62,10 +62,10 @@ fn purge(index: u64) -> LogWrite {
 #[test]
 fn a_new_node_starts() {
     let disks = Disks::new(1, bootstrap());
-    let found = recover(&mut disks.open()).expect("log, state and snapshot fit together");
+    let found = recover(&mut disks.open()).expect("recover stores");
     assert_eq!(found.saved.applied, Index(0));
     assert!(!found.finished_install);
-    start(&disks).expect("it starts");
+    start(&disks).expect("start driver");
 }
 
 #[test]
@@ -107,10 +107,10 @@ fn limits_above_the_size_of_a_message_are_rejected() {
 #[test]
 fn the_state_may_be_behind_the_log() {
     let disks = disks(&[LogWrite::Append(entries(1, 50))], &entries(1, 20));
-    let found = recover(&mut disks.open()).expect("log, state and snapshot fit together");
+    let found = recover(&mut disks.open()).expect("recover stores");
     assert_eq!(found.saved.applied, Index(20));
     assert_eq!((found.purge_bound.durable, found.purge_bound.snapshot), (Index(20), Index(0)));
-    start(&disks).expect("it starts");
+    start(&disks).expect("start driver");
 }
 
 /// The state may be any number of entries behind. The node must not read all of them into memory
@@ -122,21 +122,21 @@ fn entries_are_read_from_the_log_only_as_fast_as_they_are_applied() {
     let limits = &mut config.raft.limits;
     (limits.message_bytes, limits.applying_bytes) = (200, 1000);
     let opened = Driver::open(&config, disks.open(), Time(0));
-    let mut driver = opened.expect("it starts").0;
+    let mut driver = opened.expect("open driver").0;
     let mut runs = 0;
     while driver.machine().applied().position.index < Index(1000) {
         while let Some(worker) = [Worker::Raft, Worker::Log, Worker::Fetch]
             .into_iter()
             .find(|worker| driver.has_work(*worker, Time(0)))
         {
-            driver.run(worker, Time(0)).expect("the disks work");
+            driver.run(worker, Time(0)).expect("run worker");
         }
         let applied = driver.machine().applied().position.index.0;
         let applied_bytes = (applied - 20) * entry(1, 1, "x").size();
-        let read_bytes = disks.counters.lock().expect("no thread panicked").read_bytes;
+        let read_bytes = disks.counters.lock().expect("lock mutex").read_bytes;
         // The limits above add up to 1200 bytes.
         assert!(read_bytes <= applied_bytes + 1200, "{read_bytes} bytes, {applied} applied");
-        driver.run(Worker::Apply, Time(0)).expect("the disks work");
+        driver.run(Worker::Apply, Time(0)).expect("run worker");
         runs += 1;
     }
     assert!(runs > 20, "{runs} runs");
@@ -148,7 +148,7 @@ fn a_state_ahead_of_its_log_is_rejected() {
     let error = start(&disks).expect_err("entry 6 was synced once");
     let expected = RestoreError::StateAheadOfLog { applied: Index(6), last: Index(5) };
     assert!(matches!(&error, OpenError::Restore(found) if *found == expected), "{error}");
-    assert!(error.to_string().contains("remove this member and add it anew"));
+    assert!(error.to_string().contains("remove this member and add it again"));
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_state_older_than_the_newest_snapshot_is_replaced_by_it() {
         assert_eq!(stores.machine.texts().len(), 7);
         assert!(!found.finished_install && !stores.machine.install_unfinished());
     }
-    start(&disks).expect("it starts");
+    start(&disks).expect("start driver");
 }
 
 /// The state has a mark of an unfinished installation, left by a crash. Since then the node has
@@ -183,15 +183,15 @@ fn an_old_mark_of_an_installation_does_not_delete_later_entries() {
     let disks = disks(&[LogWrite::Append(entries(1, 5))], &entries(1, 5));
     take_snapshot(&disks);
     let mut stores = disks.open();
-    let mut snapshot = stores.snapshots.open_newest().expect("it was taken");
-    stores.machine.install(snapshot.as_mut()).expect("the disk works");
+    let mut snapshot = stores.snapshots.open_newest().expect("open newest snapshot");
+    stores.machine.install(snapshot.as_mut()).expect("install snapshot");
     let later = entries(1, 9).split_off(5);
-    stores.log.write(&[LogWrite::Append(later)]).expect("the disk works");
+    stores.log.write(&[LogWrite::Append(later)]).expect("write to store");
     drop((snapshot, stores));
 
     let mut stores = disks.open();
     assert!(stores.machine.install_unfinished());
-    let found = recover(&mut stores).expect("log, state and snapshot fit together");
+    let found = recover(&mut stores).expect("recover stores");
     assert_eq!((found.saved.applied, found.saved.log.last().index), (Index(5), Index(9)));
     assert!(!stores.machine.install_unfinished());
     assert_eq!(disks.open_log().recovered().log.last().index, Index(9));

@@ -23,7 +23,7 @@ fn driver(voters: u64) -> (Disks, Driver<Journal>) {
     let mut stores = disks.open();
     stores.machine.upkeep = 3;
     let opened = Driver::open(&config, stores, Time(0));
-    (disks, opened.expect("it starts").0)
+    (disks, opened.expect("open driver").0)
 }
 
 /// A frame from node 2.
@@ -53,12 +53,12 @@ fn a_run_has_no_visible_effect_before_it_ends() {
     // The only voter becomes a candidate immediately.
     let (_disks, mut driver) = driver(1);
     assert!(driver.has_work(Worker::Raft, Time(0)));
-    driver.begin(Worker::Raft, Time(0)).expect("it does no I/O");
+    driver.begin(Worker::Raft, Time(0)).expect("begin worker run");
     assert!(driver.is_busy(Worker::Raft) && !driver.is_busy(Worker::Log));
     assert!(!driver.has_work(Worker::Raft, Time(0)), "it already runs");
     driver.deliver(message(9, Body::HigherTerm));
-    driver.run(Worker::Raft, Time(0)).expect("nothing is done");
-    driver.begin(Worker::Raft, Time(0)).expect("nothing is done");
+    driver.run(Worker::Raft, Time(0)).expect("run worker");
+    driver.begin(Worker::Raft, Time(0)).expect("begin worker run");
     assert_eq!(driver.status().hard_state.term, Term(1));
     assert!(driver.take_outgoing().notices.is_empty());
     assert!(!driver.has_work(Worker::Log, Time(0)));
@@ -70,24 +70,24 @@ fn a_run_has_no_visible_effect_before_it_ends() {
 }
 
 #[test]
-fn an_idle_driver_does_all_upkeep() {
+fn an_idle_driver_does_all_background_work() {
     let (disks, mut driver) = driver(1);
     run_until_idle(&mut driver);
     for left in [2, 1, 0] {
         assert!(driver.has_idle_work());
-        driver.idle().expect("the disks work");
+        driver.idle().expect("do idle work");
         assert_eq!(driver.machine().upkeep, left);
     }
     assert!(!driver.has_idle_work());
     // After a write of a hard state, the log has idle work again. The state machine has none.
     driver.deliver(message(9, Body::HigherTerm));
-    driver.run(Worker::Raft, Time(0)).expect("it does no I/O");
-    driver.run(Worker::Log, Time(0)).expect("the disk works");
+    driver.run(Worker::Raft, Time(0)).expect("run worker");
+    driver.run(Worker::Log, Time(0)).expect("run worker");
     assert!(driver.has_idle_work());
 
     disks.log.crash_at(Some(disks.log.writes() + 1));
     driver.deliver(message(10, Body::HigherTerm));
-    driver.run(Worker::Raft, Time(0)).expect("it does no I/O");
+    driver.run(Worker::Raft, Time(0)).expect("run worker");
     driver.run(Worker::Log, Time(0)).expect_err("the disk fails");
     assert!(!driver.has_idle_work(), "a failed node has no work");
 }
@@ -96,9 +96,9 @@ fn an_idle_driver_does_all_upkeep() {
 fn after_close_no_entry_must_be_applied_again() {
     let (_disks, mut driver) = driver(1);
     run_until_idle(&mut driver);
-    assert_eq!(driver.machine().durable().expect("reads"), Index(0));
-    driver.close().expect("the disk works");
-    assert_eq!(driver.machine().durable().expect("reads"), Index(1));
+    assert_eq!(driver.machine().durable().expect("read durable index"), Index(0));
+    driver.close().expect("close driver");
+    assert_eq!(driver.machine().durable().expect("read durable index"), Index(1));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_waiting_write_that_replaces_entries_is_reported() {
     run_until_idle(&mut driver);
     assert!(!driver.is_replacement_waiting(Index(2)));
     driver.deliver(append(2, vec![entry(1, 1, "a"), entry(2, 2, "c")]));
-    driver.run(Worker::Raft, Time(0)).expect("it does no I/O");
+    driver.run(Worker::Raft, Time(0)).expect("run worker");
     assert!(driver.is_replacement_waiting(Index(2)));
     assert!(!driver.is_replacement_waiting(Index(1)), "the first entry stays");
 }
@@ -125,16 +125,16 @@ fn refresh_updates_a_copy_of_the_status() {
 }
 
 #[test]
-fn entries_come_before_upkeep() {
+fn entries_come_before_background_work() {
     let (_disks, mut driver) = driver(1);
     run_until_idle(&mut driver);
     let write = RequestBody::Write { format: 1, payload: command("a") };
-    driver.submit(CallId(1), Time::NEVER, write).expect("there is room");
+    driver.submit(CallId(1), Time::NEVER, write).expect("submit request");
     for worker in [Worker::Raft, Worker::Log, Worker::Raft] {
-        driver.run(worker, Time(0)).expect("the disks work");
+        driver.run(worker, Time(0)).expect("run worker");
     }
     assert!(driver.has_work(Worker::Apply, Time(0)));
-    driver.idle().expect("the disks work");
+    driver.idle().expect("do idle work");
     assert_eq!(driver.machine().upkeep, 3);
 }
 
@@ -143,13 +143,13 @@ fn the_status_shows_an_installation_until_it_is_complete() {
     let (_disks, mut driver) = driver(3);
     let sender = Disks::new(2, driver.machine().applied());
     let Stores { mut machine, snapshots, .. } = sender.open();
-    machine.apply(&[entry(1, 1, "a")], &|_| true, &mut Vec::new()).expect("applies");
+    machine.apply(&[entry(1, 1, "a")], &|_| true, &mut Vec::new()).expect("apply entries");
     let meta = take_snapshot(&mut machine, snapshots.as_ref());
     let (id, term) = (TransferId::default(), Term(1));
     driver.deliver(frame(FrameBody::SnapshotHeader(SnapshotHeader { id, term, meta, bytes: 0 })));
-    let mut source = snapshots.open_newest().expect("it was just taken");
+    let mut source = snapshots.open_newest().expect("open newest snapshot");
     for number in 0.. {
-        let Some(chunk) = source.next_chunk(1000).expect("the disk works") else { break };
+        let Some(chunk) = source.next_chunk(1000).expect("read snapshot chunk") else { break };
         driver.deliver(frame(FrameBody::SnapshotChunk(SnapshotChunk { id, number, chunk })));
     }
     let mut was_installing = false;

@@ -19,7 +19,7 @@ fn open() -> (Journal, Arc<dyn SnapshotStore>) {
 
 fn apply(machine: &mut Journal, first: u64, last: u64) {
     let entries: Vec<_> = (first..=last).map(|index| entry(1, index, "text")).collect();
-    machine.apply(&entries, &|_| true, &mut Vec::new()).expect("the disk works");
+    machine.apply(&entries, &|_| true, &mut Vec::new()).expect("apply entries");
 }
 
 /// Lets a worker write the prepared snapshot.
@@ -39,7 +39,7 @@ fn write(job: PreparedSnapshot, store: &Arc<dyn SnapshotStore>) -> Output<()> {
 fn a_snapshot_is_written_and_announced_to_the_apply_worker() {
     let (mut machine, store) = open();
     apply(&mut machine, 1, 20);
-    let job = machine.prepare_snapshot().expect("the disk works");
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
     let out = write(PreparedSnapshot(job), &store);
     let meta = machine.applied();
     assert_eq!(out.apply, [ApplyItem::SnapshotWritten(meta.clone())]);
@@ -50,7 +50,7 @@ fn a_snapshot_is_written_and_announced_to_the_apply_worker() {
 fn a_snapshot_older_than_the_newest_one_does_not_replace_it() {
     let (mut machine, store) = open();
     apply(&mut machine, 1, 5);
-    let older = machine.prepare_snapshot().expect("the disk works");
+    let older = machine.prepare_snapshot().expect("prepare snapshot");
     apply(&mut machine, 6, 20);
     let newest = take_snapshot(&mut machine, store.as_ref());
     let out = write(PreparedSnapshot(older), &store);

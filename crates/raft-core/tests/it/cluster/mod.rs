@@ -1,8 +1,8 @@
-//! A cluster of real cores in one process. Time, disks, links and state machines advance only by
-//! commands.
+//! A cluster of real cores in one process. Time, disks, links and state machines advance only on
+//! command.
 //!
-//! Every event goes through [`Cluster::step`]. It lets the [`Checker`] check all nodes, records the
-//! output, and does the work that is automatic on the node ([`Auto`]).
+//! Every event goes through [`Cluster::step`], which runs the [`Checker`] on all nodes, records the
+//! output, and does the node's automatic work ([`Auto`]).
 
 mod network;
 mod node;
@@ -18,11 +18,11 @@ pub use network::{Link, Network, Packet};
 pub use node::{Auto, Batch, Fetch, LogView, Node, State};
 pub use safety::{Checker, CoreStatus, View};
 
-/// An error says which property is broken, by which node and how, or why a command is invalid.
+/// An error describes a violated property (which, where and how), or an invalid command.
 pub type Outcome = Result<(), String>;
 
-/// A command fails if messages or timers still follow each other after this many rounds. No script
-/// needs as many.
+/// A command fails if messages or timers have not settled after this many rounds. No script needs
+/// that many.
 const MAX_ROUNDS: usize = 1_000;
 
 /// The cluster.
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     pub fn print(&mut self, line: impl std::fmt::Display) {
-        writeln!(self.output, "{line}").expect("a string takes everything");
+        writeln!(self.output, "{line}").expect("write to string");
     }
 
     /// Starts a node from its disk.
@@ -160,7 +160,7 @@ impl Cluster {
         self.lose(link, packet)
     }
 
-    /// Loses a packet. The sender notices this only for a snapshot.
+    /// Drops a packet. The sender notices only if it is a snapshot.
     pub fn lose(&mut self, (from, to): Link, packet: Packet) -> Outcome {
         match packet {
             Packet::Snapshot { id, .. } if self.node(from)?.raft.is_some() => {
@@ -195,13 +195,13 @@ impl Cluster {
         }
     }
 
-    /// Ends a node's process.
+    /// Kills a node's process.
     pub fn crash(&mut self, id: NodeId) -> Outcome {
         self.node(id)?.crash();
         self.check()
     }
 
-    /// Whether a request was answered.
+    /// Whether a request has a response.
     pub fn has_response(&self, ticket: Ticket) -> bool {
         self.checker.has_response(ticket)
     }
@@ -242,7 +242,7 @@ impl Cluster {
         }
     }
 
-    /// Answers the oldest fetch.
+    /// Completes the oldest fetch.
     pub fn fetch(&mut self, id: NodeId) -> Outcome {
         match self.node(id)?.read() {
             Some(event) => self.step_quietly(id, event),
@@ -250,7 +250,7 @@ impl Cluster {
         }
     }
 
-    /// Takes the snapshot that the core requested, or lets it fail.
+    /// Takes the snapshot that the core requested, or fails it.
     pub fn take_snapshot(&mut self, id: NodeId, succeeds: bool) -> Outcome {
         let node = self.node(id)?;
         if !node.snapshot_wanted {
@@ -304,7 +304,7 @@ impl Cluster {
                 Some((at, id)) if at <= end => {
                     wakeups_at_now = if at > self.now { 0 } else { wakeups_at_now + 1 };
                     if wakeups_at_now > MAX_ROUNDS {
-                        return Err(format!("the timers of {id} are due again and again"));
+                        return Err(format!("the timers of {id} never settle"));
                     }
                     self.now = self.now.max(at);
                     self.step(id, Event::Wakeup)?;

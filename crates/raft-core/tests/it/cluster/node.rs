@@ -32,7 +32,7 @@ pub enum Batch {
 #[derive(Clone, Debug)]
 pub struct Fetch {
     pub id: u64,
-    /// The log's epoch, which rises when entries are replaced.
+    /// The log's epoch, which increases when entries are replaced.
     pub epoch: u64,
     pub first: Index,
     pub last: Index,
@@ -57,7 +57,7 @@ impl Default for Auto {
 /// One node. A crash loses the core, `memory`, `writes` and all other pending work.
 pub struct Node {
     pub config: Config,
-    /// How often the process was started.
+    /// How many times the process was started.
     pub boots: u64,
     /// `None` while the node is down.
     pub raft: Option<Raft>,
@@ -80,7 +80,7 @@ pub struct Node {
     /// The core requested a snapshot.
     pub snapshot_wanted: bool,
     pub auto: Auto,
-    /// Why the core said that this node must stop.
+    /// Why the core told this node to stop.
     pub stopped: Option<StopReason>,
 }
 
@@ -134,7 +134,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the process. Everything that is not on the disk is lost.
+    /// Kills the process. Everything that is not on disk is lost.
     pub fn crash(&mut self) {
         self.raft = None;
         self.memory = self.disk.clone();
@@ -221,8 +221,8 @@ impl Node {
     }
 }
 
-/// The log and the hard state after a sequence of writes. Each node has two: one for the writes that
-/// its core issued, and one for those on its disk.
+/// The log and the hard state after a sequence of writes. Each node has two: one for the writes
+/// that its core issued, and one for those on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogView {
     pub hard_state: HardState,

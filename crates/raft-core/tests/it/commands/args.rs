@@ -52,7 +52,7 @@ impl Args<'_> {
         let Some(text) = self.optional::<String>("request")? else { return Ok(None) };
         let numbers: Vec<u64> = text.split('/').map(number).collect::<Parsed<_>>()?;
         let [node, incarnation, counter] = numbers[..] else {
-            return Err(format!("{text} is no request node/incarnation/counter"));
+            return Err(format!("{text} is not a request node/incarnation/counter"));
         };
         let (node, incarnation) = (NodeId(node), Incarnation(incarnation));
         Ok(Some(RequestId { node, incarnation, counter }))
@@ -70,16 +70,16 @@ impl Args<'_> {
 }
 
 pub fn number(text: &str) -> Parsed<u64> {
-    text.parse().map_err(|_| format!("{text} is no number"))
+    text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
 fn byte(text: &str) -> Parsed<u8> {
-    text.parse().map_err(|_| format!("{text} is no number below 256"))
+    text.parse().map_err(|_| format!("{text} is not a number below 256"))
 }
 
 pub fn position(text: &str) -> Parsed<Position> {
     let (index, term) =
-        text.split_once('@').ok_or_else(|| format!("{text} is no position index@term"))?;
+        text.split_once('@').ok_or_else(|| format!("{text} is not a position index@term"))?;
     Ok(Position::new(number(term)?, number(index)?))
 }
 

@@ -6,8 +6,8 @@ use raft_core::{SnapshotMeta, Term, TransferId};
 use super::args::{Args, Parsed};
 use crate::cluster::{Cluster, Outcome, State};
 
-/// `FROM TO term=T start=N KIND …`: a message or a snapshot. It comes from the process that the
-/// sender's Nth start began; by default from the first one.
+/// `FROM TO term=T start=N KIND …`: a message or a snapshot from the sender's Nth incarnation, by
+/// default the first.
 pub fn inject(cluster: &mut Cluster, args: &mut Args) -> Outcome {
     let from = args.node()?;
     let to = args.node()?;
@@ -76,7 +76,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
             id: TransferId { incarnation, counter: args.required("counter")? },
             matched: index(args, "matched")?,
         },
-        other => return Err(format!("{other} is no kind of message")),
+        other => return Err(format!("{other} is not a kind of message")),
     })
 }
 

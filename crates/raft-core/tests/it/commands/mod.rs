@@ -32,7 +32,7 @@
 //! persist 1 up-to=2    perform writes and report them (report=false: do not report)
 //! apply 1              apply a batch and report it (report=false: do not report)
 //! fetch 1, snapshot 1  do the work and report it (snapshot: fail=true)
-//! damage 1, mend 1     make the snapshots of a node unreadable, or readable again
+//! damage 1, repair 1   make the snapshots of a node unreadable, or readable again
 //!
 //! propose 1 a b        read 1        transfer 1 2
 //! propose 1 a request=2/7/3                    a write that node 2 forwarded
@@ -66,7 +66,7 @@ use args::{Args, Parsed, hard_state, number};
 
 use crate::cluster::{Auto, Cluster, Link, Outcome, State};
 
-/// Runs one script on a cluster of its own.
+/// Runs one script on a fresh cluster.
 #[derive(Default)]
 pub struct Runner {
     cluster: Cluster,
@@ -100,7 +100,7 @@ impl Runner {
             "crash" | "restart" | "gone" | "unreachable" | "reclaim-space" => {
                 self.process_command(name, args)
             }
-            "damage" | "mend" => {
+            "damage" | "repair" => {
                 let id = args.node()?;
                 self.cluster.node(id)?.snapshot_is_damaged = name == "damage";
                 Ok(())
@@ -270,7 +270,7 @@ impl Runner {
             "apply" => auto.apply = on,
             "fetch" => auto.fetch = on,
             "snapshot" => auto.snapshot = on,
-            other => return Err(format!("{other} is no kind of work")),
+            other => return Err(format!("{other} is not a kind of work")),
         }
         Ok(())
     }
@@ -344,7 +344,7 @@ impl Runner {
             _ => {
                 let peer = args.node()?;
                 let node = self.cluster.node(peer)?;
-                // If the node is up, the last process that ended is the one before.
+                // If the node is up, the last process that exited is the one before.
                 let steps_back = if node.raft.is_some() { 1 } else { 0 };
                 let incarnation = Incarnation(node.incarnation().0 - steps_back);
                 self.cluster.step(id, Event::PeerGone { peer, incarnation })
@@ -409,7 +409,7 @@ fn change(args: &mut Args) -> Parsed<Change> {
         let (what, value) = match argument {
             Argument::Positional(what) if what == "leave-joint" => return Ok(Change::LeaveJoint),
             Argument::KeyValue(what, value) => (what.as_str(), value),
-            _ => return Err(format!("{argument} is no step of a change")),
+            _ => return Err(format!("{argument} is not a step of a change")),
         };
         if what == "set-storage" {
             let (id, directory) = value.split_once('/').ok_or("set-storage=NODE/DIRECTORY")?;
@@ -424,7 +424,7 @@ fn change(args: &mut Args) -> Parsed<Change> {
             "promote" => Step::Promote(id),
             "demote" => Step::Demote(id),
             "remove" => Step::Remove(id),
-            other => return Err(format!("{other} is no step of a change")),
+            other => return Err(format!("{other} is not a step of a change")),
         });
     }
     Ok(Change::Steps { steps, leave })

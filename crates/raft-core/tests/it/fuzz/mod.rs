@@ -1,9 +1,9 @@
 //! Tests the cluster of the golden scripts with random events.
 //!
-//! A seed determines a cluster and its events: messages are lost, repeated and reordered, disks and
-//! state machines work at any time, processes end and start, and the membership changes
-//! ([`schedule`]). The safety properties are checked after every event. Then all faults end, and
-//! the cluster must become stable with every request answered ([`stability`]).
+//! A seed determines a cluster and its events: messages are dropped, duplicated and reordered,
+//! disks and state machines make progress at any time, processes crash and restart, and the
+//! membership changes ([`schedule`]). The safety properties are checked after every event. Then the
+//! faults stop, and the cluster must stabilize and respond to every request ([`stability`]).
 //!
 //! `FUZZ_SEEDS` is the number of seeds, `FUZZ_FIRST_SEED` the first one. If a seed fails, its last
 //! events are printed.
@@ -27,8 +27,8 @@ const SEEDS: u64 = 300;
 const EVENTS: u64 = 1_500;
 /// Events that are printed for a failed seed.
 const SHOWN: usize = 40;
-/// Each of these texts must occur in the output of a run with the default number of seeds.
-/// Otherwise the random events test too little.
+/// Each of these strings must occur in the output of a run with the default number of seeds.
+/// Otherwise the random events have too little coverage.
 const EXPECTED_OUTPUT: [&str; 9] = [
     "RoleChanged leader",
     " install ",
@@ -133,7 +133,7 @@ impl Drop for FuzzCluster {
         if std::thread::panicking() {
             self.record_output();
             self.last.iter().for_each(|text| eprint!("{text}"));
-            eprintln!("seed {}: repeat it with FUZZ_FIRST_SEED={0} FUZZ_SEEDS=1", self.seed);
+            eprintln!("seed {}: reproduce with FUZZ_FIRST_SEED={0} FUZZ_SEEDS=1", self.seed);
         }
     }
 }
@@ -169,7 +169,7 @@ impl Rng {
 /// The number in an environment variable, or the default.
 fn number(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} is no number: {text}")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} is not a number: {text}")),
         Err(_) => default,
     }
 }
@@ -189,5 +189,5 @@ fn random_schedules_are_safe_and_become_stable() {
     let is_missing = seen.contains(&0);
     let seen: Vec<(&str, usize)> = EXPECTED_OUTPUT.into_iter().zip(seen).collect();
     println!("{seeds} seeds from {first} on: {seen:?}");
-    assert!(seeds < SEEDS || !is_missing, "the schedules do too little: {seen:?}");
+    assert!(seeds < SEEDS || !is_missing, "the schedules cover too little: {seen:?}");
 }

@@ -78,7 +78,7 @@ impl FuzzCluster {
         Ok(())
     }
 
-    /// Does pending work, or lets it fail.
+    /// Does pending work, or fails it.
     fn work(&mut self, id: NodeId) -> Outcome {
         let node = &self.cluster.nodes[&id];
         match self.rng.below(4) {
@@ -184,7 +184,7 @@ impl FuzzCluster {
         self.cluster.step_quietly(id, event)
     }
 
-    /// Ends a process, cuts or repairs links, or reports that a peer's process has ended. The
+    /// Ends a process, cuts or repairs links, or reports that a peer's process has exited. The
     /// report may be wrong.
     fn fault(&mut self, id: NodeId) -> Outcome {
         let peer = self.rng.pick(&self.ids);
@@ -203,7 +203,7 @@ impl FuzzCluster {
             }
             5 => self.cluster.step(id, Event::PeerUnreachable(peer)),
             _ => {
-                // If the peer is up, the last process that ended is the one before. Sometimes the
+                // If the peer is up, the last process that exited is the one before. Sometimes the
                 // report is about the running process.
                 let last = self.cluster.nodes[&peer].incarnation();
                 let is_up = self.cluster.nodes[&peer].raft.is_some();

@@ -17,8 +17,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(4);
 const QUIET_TIME: Duration = Duration::from_secs(6);
 
 impl FuzzCluster {
-    /// Ends all faults, continues with requests, and waits until all members have the same log and
-    /// all requests are answered. Then the cluster must stay stable.
+    /// Stops all faults, keeps sending requests, and waits until all members have the same log and
+    /// every request has a response. The cluster must then stay stable.
     pub(super) fn become_stable(&mut self) -> Outcome {
         self.heal()?;
         let mut missing = String::new();
@@ -87,7 +87,7 @@ impl FuzzCluster {
         leading.max_by_key(|status| status.hard_state.term)
     }
 
-    /// What is missing until the cluster is stable. `None` if it is stable.
+    /// Why the cluster is not stable yet; `None` if it is.
     fn missing_for_stability(&self) -> Option<String> {
         let Some(leader) = self.leader() else { return Some("there is no leader".to_owned()) };
         if leader.commit < leader.last.index || leader.applied < leader.commit {
@@ -103,7 +103,7 @@ impl FuzzCluster {
             let is_same_process = node.raft.is_some() && node.boots == *boots;
             is_same_process && !self.cluster.has_response(*ticket)
         });
-        pending.map(|(ticket, id, _)| format!("{ticket} at {id} was never answered"))
+        pending.map(|(ticket, id, _)| format!("{ticket} at {id} never got a response"))
     }
 
     /// Whether a member has the whole log and has applied it, and its leader knows that.

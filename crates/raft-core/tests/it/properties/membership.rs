@@ -1,4 +1,4 @@
-//! Tests changes of the membership, and its encoding.
+//! Tests membership changes and the encoding of memberships.
 
 use bytes::Bytes;
 use proptest::collection::vec;

@@ -1,6 +1,6 @@
-//! Property tests. Some compare a part of the core with a simple model, others test a whole node
-//! with random events. Each runs 10,000 cases, or the number in `PROPTEST_CASES`. A failed case is
-//! reduced and printed with the seed that repeats it.
+//! Property tests. Some compare a part of the core with a simple model, others drive a whole node
+//! with random events. Each runs 10,000 cases, or `PROPTEST_CASES`. A failing case is shrunk and
+//! printed with the seed that reproduces it.
 
 mod membership;
 mod node;

@@ -1,6 +1,6 @@
-//! Tests a whole node with random events. Its peers are faulty and send any messages. Its caller
-//! follows the contract of [`Event`]. The node never panics, and the same events give the same
-//! results.
+//! Drives a whole node with random events. Its peers are faulty and send arbitrary messages, while
+//! its caller follows the contract of [`Event`]. The node must never panic, and must be
+//! deterministic.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,7 +36,7 @@ struct NodeHarness {
     config: Config,
     now: Time,
     effects: Effects,
-    /// The state on the disk.
+    /// The state on disk.
     saved: Saved,
     entries: Vec<Entry>,
     /// The last applied position, and the membership there.
@@ -55,7 +55,7 @@ impl NodeHarness {
     fn new(voters: u64, pre_vote: bool) -> NodeHarness {
         let mut config = Config::new(NodeId(1), Incarnation(7));
         config.pre_vote = pre_vote;
-        // Some cases purge early, others keep enough log to read it from the disk.
+        // Some cases purge early, others keep enough log to read it from disk.
         let keeps_log = (voters + u64::from(pre_vote)).is_multiple_of(2);
         let limits = &mut config.limits;
         limits.message_entries = 2;
@@ -496,7 +496,7 @@ fn the_random_events_cover_everything() {
     let mut runner = TestRunner::deterministic();
     let events = vec(dice(), 140..150);
     for i in 0..3_000 {
-        let events = events.new_tree(&mut runner).expect("dice can be rolled").current();
+        let events = events.new_tree(&mut runner).expect("generate events").current();
         let seen = run(1 + i % 4, i % 8 < 4, &events).trace.join("\n");
         missing.retain(|what| !seen.contains(what));
         if missing.is_empty() {

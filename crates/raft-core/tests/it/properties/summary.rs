@@ -115,7 +115,7 @@ fn perform(action: &Action, model: &mut Model, summary: &mut LogSummary) {
             for i in 0..*count {
                 let index = model.last().index.0 + 1;
                 let entry = model.make(index, membership.filter(|_| i == 0));
-                summary.append(&entry).expect("it continues the log");
+                summary.append(&entry).expect("append entry");
                 model.append(entry);
             }
         }

@@ -48,7 +48,7 @@ impl Fixture {
     fn on(disks: &Disks) -> Fixture {
         let mut stores = disks.open();
         let log: Vec<_> = (1..=20).map(|index| entry(1, index, "x")).collect();
-        stores.log.write(&[LogWrite::Append(log)]).expect("the disk works");
+        stores.log.write(&[LogWrite::Append(log)]).expect("write to store");
         let limits = DriverLimits {
             snapshot_chunk_bytes: 64,
             snapshot_window: 3,
@@ -65,7 +65,7 @@ impl Fixture {
     }
 
     fn run_worker(&mut self, now: Time) {
-        self.worker.run(now, &mut self.inbox, &mut self.out).expect("the disk works");
+        self.worker.run(now, &mut self.inbox, &mut self.out).expect("run worker");
     }
 
     fn run_with(&mut self, now: Time, item: FetchItem) {
@@ -78,7 +78,7 @@ impl Fixture {
         let first = self.machine.applied().position.index.0 + 1;
         let entries: Vec<_> =
             (first..=last).map(|index| entry(1, index, &format!("text {index}"))).collect();
-        self.machine.apply(&entries, &|_| true, &mut Vec::new()).expect("applies");
+        self.machine.apply(&entries, &|_| true, &mut Vec::new()).expect("apply entries");
         disks::take_snapshot(&mut self.machine, self.store.as_ref());
     }
 
@@ -165,7 +165,8 @@ fn a_snapshot_arrives_complete_although_frames_are_lost() {
         let received =
             Event::SnapshotReceived { from: SENDER, term: Term(3), id: id(1), meta: meta.clone() };
         assert_eq!(receiver.completion(), Some(received));
-        let mut source = receiver.store.open_received(SENDER, id(1)).expect("it is there");
+        let mut source =
+            receiver.store.open_received(SENDER, id(1)).expect("open received snapshot");
         receiver.machine.install(source.as_mut()).expect("the snapshot is valid");
         assert_eq!(receiver.machine.texts(), sender.machine.texts());
     }
@@ -263,13 +264,13 @@ fn after_an_invalid_chunk_the_snapshot_starts_at_its_first_chunk() {
         }
     };
     let header = SnapshotHeader { id: id(1), term: Term(3), meta, bytes: 0 };
-    let piece = |number, offset| {
+    let chunk_item = |number, offset| {
         let chunk = Chunk::new("first", offset, Bytes::from_static(b"x"), false, false);
         FetchItem::Chunk(SENDER, SnapshotChunk { id: id(1), number, chunk })
     };
     assert_eq!(report(FetchItem::Header(SENDER, header.clone())), (0, Progress::Receiving));
-    assert_eq!(report(piece(0, 0)), (1, Progress::Receiving));
-    assert_eq!(report(piece(1, 7)), (0, Progress::Failed), "it leaves a gap");
+    assert_eq!(report(chunk_item(0, 0)), (1, Progress::Receiving));
+    assert_eq!(report(chunk_item(1, 7)), (0, Progress::Failed), "it leaves a gap");
     assert_eq!(report(FetchItem::Header(SENDER, header)), (0, Progress::Receiving));
 }
 

@@ -1,7 +1,7 @@
 //! Tests of snapshot transfers to slow or silent receivers, and over broken connections.
 //!
-//! A transfer begins with a header. If the sender gets no news from the receiver for some time, it
-//! sends the header again. With this it asks how many chunks the receiver has.
+//! A transfer begins with a header. If the receiver is silent for a while, the sender resends the
+//! header to poll how many chunks have arrived.
 //!
 //! The shared code is in `mod.rs`. A `Fixture` is the fetch worker of a node, with its stores.
 
@@ -26,8 +26,8 @@ fn the_transfer_to_a_silent_receiver_fails_after_some_attempts() {
     assert_eq!(sender.worker.next_wakeup(), Time::NEVER);
 }
 
-/// The sender asks the receiver how many chunks it has. The receiver answers, and receives `chunks`
-/// more. Returns the last report of the receiver, or `PeerLost` if it sent none.
+/// The sender polls the receiver, which responds and receives `chunks` more. Returns the receiver's
+/// last report, or `PeerLost` if it sent none.
 fn continue_transfer(
     sender: &mut Fixture,
     receiver: &mut Fixture,
@@ -36,7 +36,7 @@ fn continue_transfer(
 ) -> FetchItem {
     receiver.inbox.items.extend(sender.frames(SENDER));
     receiver.run_worker(now);
-    let report = receiver.frames(RECEIVER).pop().expect("it answers");
+    let report = receiver.frames(RECEIVER).pop().expect("receiver sent a report");
     sender.run_with(now, report);
     while sender.worker.has_work(&sender.inbox, now) {
         sender.run_worker(now);
@@ -59,8 +59,8 @@ fn the_transfer_to_a_receiver_that_takes_one_chunk_at_a_time_continues() {
         let report = continue_transfer(&mut sender, &mut receiver, now, 1);
         let FetchItem::Progress(_, progress) = report else { panic!("no report: {report:?}") };
         assert_eq!(progress.chunks, chunks);
-        // A report of progress delays the next question of the sender. A second report with the
-        // same number of chunks does not.
+        // A progress report postpones the sender's next poll. A second report with the same number
+        // of chunks does not.
         let reported_at = now.after(limits.snapshot_stall / 4);
         let repeated_at = reported_at.after(limits.snapshot_stall / 2);
         sender.run_with(reported_at, FetchItem::Progress(RECEIVER, progress));
@@ -89,9 +89,8 @@ fn a_transfer_fails_if_the_receiver_responds_but_makes_no_progress() {
     assert_eq!(sender.completion(), Some(failed));
 }
 
-/// On a slow connection, a chunk takes longer than the time after which the sender asks the
-/// receiver. If the sender then repeated the chunks in flight, they would delay all later
-/// frames, and the transfer would fail.
+/// On a slow connection, a chunk takes longer than the poll interval. If the sender then resent the
+/// chunks in flight, they would delay all later frames, and the transfer would fail.
 #[test]
 fn chunks_in_flight_on_a_slow_connection_are_not_repeated() {
     let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
@@ -151,15 +150,15 @@ fn an_interrupted_transfer_continues_after_the_received_chunks() {
         }
     }
 
-    // All frames in flight are lost, and so are the next questions of the sender. If the receiver
-    // were only silent, the transfer would fail after fewer questions.
+    // All frames in flight are lost, as are the sender's next polls. If the receiver were merely
+    // silent, the transfer would fail after fewer polls.
     let limits = DriverLimits::default();
     let mut questions = 0;
     while questions <= 2 * limits.snapshot_stalls {
         sender.frames(SENDER);
         sender.run_with(now, FetchItem::PeerLost(RECEIVER));
         sender.run_with(now, FetchItem::PeerLost(RECEIVER));
-        assert!(sender.frames(SENDER).is_empty(), "the next question waits a moment");
+        assert!(sender.frames(SENDER).is_empty(), "the next poll is delayed");
         now = sender.worker.next_wakeup();
         sender.run_worker(now);
         assert!(matches!(sender.frames(SENDER)[..], [FetchItem::Header(..)]));
@@ -167,17 +166,19 @@ fn an_interrupted_transfer_continues_after_the_received_chunks() {
         questions += 1;
     }
 
-    // The last question reaches the receiver.
+    // The last poll reaches the receiver.
     let header =
         SnapshotHeader { id: id(1), term: Term(3), meta: sender.machine.applied(), bytes: 0 };
     receiver.run_with(now, FetchItem::Header(SENDER, header));
-    let report = receiver.frames(RECEIVER).pop().expect("it answers");
+    let report = receiver.frames(RECEIVER).pop().expect("receiver sent a report");
     sender.inbox.items.push_back(report);
     while sender.worker.has_work(&sender.inbox, now) {
         sender.run_worker(now);
     }
     let again = sender.frames(SENDER);
-    let [FetchItem::Chunk(_, first), ..] = &again[..] else { panic!("it goes on: {again:?}") };
+    let [FetchItem::Chunk(_, first), ..] = &again[..] else {
+        panic!("expected a chunk: {again:?}")
+    };
     assert_eq!(first.number, received, "what the receiver has is not sent again");
     receiver.inbox.items.extend(again);
     while receiver.worker.has_work(&receiver.inbox, now) {
@@ -192,7 +193,7 @@ fn an_interrupted_transfer_continues_after_the_received_chunks() {
         end,
         Some(Event::SnapshotSent { to: RECEIVER, id: id(1), delivery: Delivery::Complete })
     );
-    let mut source = receiver.store.open_received(SENDER, id(1)).expect("it is there");
+    let mut source = receiver.store.open_received(SENDER, id(1)).expect("open received snapshot");
     receiver.machine.install(source.as_mut()).expect("the snapshot is valid");
     assert_eq!(receiver.machine.texts(), sender.machine.texts());
 }

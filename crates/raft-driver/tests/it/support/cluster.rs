@@ -13,7 +13,7 @@ use testkit::journal::{self, Journal, Reply};
 
 use super::disks::Disks;
 
-/// How long a frame travels.
+/// The network latency.
 const DELAY: Duration = Duration::from_millis(1);
 
 /// How many requests a node admits at the same time.
@@ -28,7 +28,7 @@ pub struct Cluster {
     pub hanging_workers: BTreeSet<(NodeId, Worker)>,
     /// Nodes whose errors do not fail the test.
     pub may_fail: BTreeSet<NodeId>,
-    /// The answers, by the node that received the request and the number of the call.
+    /// The responses, by the node that received the request and the number of the call.
     pub responses: BTreeMap<(NodeId, CallId), Result<Done<Reply>, RequestError>>,
     frames: VecDeque<InFlight>,
     random: Random,
@@ -88,8 +88,7 @@ impl Cluster {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.incarnation = Incarnation(node.incarnation.0 + 1);
         let raft = Config { limits, ..Config::new(id, node.incarnation) };
-        // In reality the storage id is a random number in the data directory. Here it is the id of the
-        // node.
+        // A real storage id is a random number in the data directory. Here it is the node id.
         let mut config = DriverConfig { storage_id: Some(id.0), ..DriverConfig::new(raft) };
         config.limits.admitted_requests = ADMITTED_REQUESTS;
         let opened = Driver::open(&config, node.disks.open(), self.now);
@@ -129,12 +128,12 @@ impl Cluster {
         }
     }
 
-    /// Sends a request to a node. The answer will be in [`Cluster::answers`].
+    /// Sends a request to a node. The response will be in [`Cluster::responses`].
     pub fn ask(&mut self, id: NodeId, body: RequestBody) -> CallId {
         self.calls += 1;
         let call = CallId(self.calls);
         let deadline = self.now.after(Duration::from_secs(5));
-        self.driver(id).submit(call, deadline, body).expect("there is room");
+        self.driver(id).submit(call, deadline, body).expect("submit request");
         call
     }
 
@@ -142,7 +141,7 @@ impl Cluster {
         self.ask(id, RequestBody::Write { format: 1, payload: journal::command(text) })
     }
 
-    /// Runs until a call is answered, and returns the answer.
+    /// Runs until a call completes, and returns its response.
     pub fn response(&mut self, id: NodeId, call: CallId) -> Result<Done<Reply>, RequestError> {
         self.run_until(|cluster| cluster.responses.contains_key(&(id, call)));
         self.responses[&(id, call)].clone()
@@ -156,19 +155,19 @@ impl Cluster {
 
     pub fn driver(&mut self, id: NodeId) -> &mut Driver<Journal> {
         let node = self.nodes.get_mut(&id).expect("the node exists");
-        node.driver.as_mut().expect("the node runs")
+        node.driver.as_mut().expect("node is running")
     }
 
     /// The texts that a node has applied.
     pub fn texts(&self, id: NodeId) -> Vec<(u64, String)> {
-        self.nodes[&id].driver.as_ref().expect("the node runs").machine().texts()
+        self.nodes[&id].driver.as_ref().expect("node is running").machine().texts()
     }
 
     /// Runs until the condition holds, for at most a minute of simulated time.
     pub fn run_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
         let limit = self.now.after(Duration::from_secs(60));
         while !holds(self) {
-            assert!(self.now < limit, "the condition does not become true");
+            assert!(self.now < limit, "timed out waiting for the condition");
             self.step();
         }
     }
@@ -197,7 +196,7 @@ impl Cluster {
             return;
         }
         let (id, worker) = ready[self.random.below(ready.len() as u64) as usize];
-        self.run_worker(id, worker).expect("the disks work");
+        self.run_worker(id, worker).expect("run worker");
     }
 
     /// Runs a worker and passes on its output.
@@ -212,7 +211,7 @@ impl Cluster {
         }
         for Response { call, result } in outgoing.responses {
             let before = self.responses.insert((id, call), result);
-            assert!(before.is_none(), "{call} was answered twice");
+            assert!(before.is_none(), "{call} got two responses");
         }
         let node = self.nodes.get_mut(&id).expect("the node exists");
         for notice in outgoing.notices {

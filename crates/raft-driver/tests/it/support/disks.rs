@@ -71,17 +71,17 @@ impl Disks {
     /// Damages all snapshots that the node has written itself.
     pub fn damage_snapshots(&self) {
         let files = &self.snapshots;
-        let own = files.list("").expect("the disk works");
+        let own = files.list("").expect("list files");
         for directory in own.iter().filter(|name| name.starts_with("own-")) {
-            for file in files.list(directory).expect("the disk works") {
+            for file in files.list(directory).expect("list files") {
                 let path = format!("{directory}/{file}");
-                let first = files.contents(&path).expect("the disk works")[0];
-                files.damage(&path, 0, &[!first]).expect("the disk works");
+                let first = files.contents(&path).expect("read file")[0];
+                files.damage(&path, 0, &[!first]).expect("corrupt file");
             }
         }
     }
 
-    /// Simulates a loss of power: data that was not synced is lost.
+    /// Simulates a power loss: data that was not synced is lost.
     pub fn restart(&mut self) {
         self.log.restart();
         self.state.restart();
@@ -91,10 +91,10 @@ impl Disks {
 
 /// Writes a new snapshot of the state machine.
 pub fn take_snapshot(machine: &mut Journal, store: &dyn SnapshotStore) -> SnapshotMeta {
-    let mut sink = store.create().expect("the disk works");
-    let job = machine.prepare_snapshot().expect("the disk works");
-    let meta = job.run(sink.as_mut()).expect("the disk works");
-    sink.finish(meta.clone()).expect("the disk works");
+    let mut sink = store.create().expect("create snapshot");
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
+    let meta = job.run(sink.as_mut()).expect("write snapshot");
+    sink.finish(meta.clone()).expect("finish snapshot");
     meta
 }
 
@@ -111,17 +111,17 @@ impl LogStore for CountedLog {
     }
 
     fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError> {
-        self.groups.lock().expect("no thread panicked").push(group.len());
+        self.groups.lock().expect("lock mutex").push(group.len());
         self.inner.write(group)
     }
 
     fn idle(&mut self) -> Result<(), StorageError> {
-        self.counters.lock().expect("no thread panicked").idle_calls += 1;
+        self.counters.lock().expect("lock mutex").idle_calls += 1;
         self.inner.idle()
     }
 
     fn note_committed(&mut self, index: Index) -> Result<(), StorageError> {
-        self.counters.lock().expect("no thread panicked").committed = index;
+        self.counters.lock().expect("lock mutex").committed = index;
         self.inner.note_committed(index)
     }
 
@@ -143,7 +143,7 @@ impl LogReader for CountedReader {
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
         let entries = self.inner.read(first, last, max_bytes)?;
         let bytes = entries.iter().map(Entry::size).sum::<u64>();
-        self.counters.lock().expect("no thread panicked").read_bytes += bytes;
+        self.counters.lock().expect("lock mutex").read_bytes += bytes;
         Ok(entries)
     }
 }

@@ -17,7 +17,7 @@ pub fn entry(term: u64, index: u64, text: &str) -> Entry {
 pub fn run_worker(driver: &mut Driver<Journal>) -> bool {
     let ready = Worker::ALL.into_iter().find(|worker| driver.has_work(*worker, Time(0)));
     let Some(worker) = ready else { return false };
-    driver.run(worker, Time(0)).expect("the disks work");
+    driver.run(worker, Time(0)).expect("run worker");
     true
 }
 

@@ -1,8 +1,8 @@
-//! The properties that are checked after every event: those of [`raft_core::testing`], and further
-//! ones of logs, disks and memberships.
+//! The properties checked after every event: those of [`raft_core::testing`], plus further ones
+//! about logs, disks and memberships.
 //!
 //! A [`Checker`] looks at all nodes, including the disks of crashed ones, and at every message and
-//! answer when it is sent.
+//! response when it is sent.
 
 #[cfg(test)]
 mod tests;
@@ -289,20 +289,20 @@ impl Checker {
         self.reads.insert(ticket, self.committed.last());
     }
 
-    /// Whether a request was answered.
+    /// Whether a request has a response.
     pub fn has_response(&self, ticket: Ticket) -> bool {
         self.responded.contains(&ticket)
     }
 
-    /// Checks an answer. Each request is answered once. Linearizable reads (thesis, section 6.4): a
-    /// read sees all that was committed when it began.
+    /// Checks a response. Each request gets exactly one. Linearizable reads (thesis, section 6.4):
+    /// a read sees everything that was committed when it began.
     pub fn response(&mut self, ticket: Ticket, reply: &Reply) -> Outcome {
         if !self.responded.insert(ticket) {
-            return Err(format!("answered twice: {ticket}, now by {reply}"));
+            return Err(format!("second response: {ticket} got {reply}"));
         }
         match (self.reads.get(&ticket), reply) {
             (Some(begun), Reply::ReadAt(index)) if index < begun => Err(format!(
-                "stale read: {ticket} is answered at {index}, but {begun} was committed before"
+                "stale read: {ticket} is served at {index}, but {begun} was committed before"
             )),
             _ => Ok(()),
         }

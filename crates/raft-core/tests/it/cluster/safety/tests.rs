@@ -12,7 +12,7 @@ use raft_core::{
 use super::{Checker, CoreStatus, Outcome, View, always_meet};
 use crate::cluster::{LogView, State};
 
-/// A node for these tests: three voters, and all entries on the disk.
+/// A node for these tests: three voters, and all entries on disk.
 #[derive(Clone)]
 struct TestNode {
     id: u64,
@@ -55,13 +55,13 @@ fn node(id: u64, term: u64, entries: &[Entry]) -> TestNode {
 impl TestNode {
     /// Makes it the leader, with its own vote.
     fn leads(mut self) -> TestNode {
-        self.core.as_mut().expect("it is up").role = RoleName::Leader;
+        self.core.as_mut().expect("node is running").role = RoleName::Leader;
         let id = self.id;
         self.votes(id)
     }
 
     fn commits(mut self, index: u64) -> TestNode {
-        self.core.as_mut().expect("it is up").commit = Index(index);
+        self.core.as_mut().expect("node is running").commit = Index(index);
         self
     }
 
@@ -96,7 +96,7 @@ fn breaks(error: &str, states: &[&[TestNode]]) {
     let (last, before) = states.split_last().expect("there is a state");
     before.iter().for_each(|nodes| observe(&mut checker, nodes).expect("nothing is broken yet"));
     let what = observe(&mut checker, last).expect_err("the property is broken");
-    assert!(what.starts_with(error), "it says {what:?}");
+    assert!(what.starts_with(error), "unexpected error: {what:?}");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_term_that_goes_back_on_the_disk() {
 #[test]
 fn a_term_that_is_behind_the_disk() {
     let mut behind = node(1, 3, &[]);
-    behind.core.as_mut().expect("it is up").term = Term(2);
+    behind.core.as_mut().expect("node is running").term = Term(2);
     breaks("terms grow", &[&[behind]]);
 }
 
@@ -252,7 +252,7 @@ fn memberships_with_disjoint_majorities() {
 #[test]
 fn a_membership_that_is_not_the_last_one_in_the_log() {
     let mut stale = node(1, 1, &[membership_entry(1, &Membership::of_voters([1, 2].map(NodeId)))]);
-    stale.core.as_mut().expect("it is up").membership = membership();
+    stale.core.as_mut().expect("node is running").membership = membership();
     breaks("configuration: n1 does not use", &[&[stale]]);
 }
 
@@ -310,7 +310,7 @@ fn rejects(error: &str, sender: &TestNode, leader: Option<TestNode>, term: u64, 
     let message = Message { from: NodeId(sender.id), to: NodeId(3), term: Term(term), body };
     let what =
         checker.sends(&sender.view(), &message).expect_err("the message contradicts the disk");
-    assert!(what.starts_with(error), "it says {what:?}");
+    assert!(what.starts_with(error), "unexpected error: {what:?}");
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn votes_granted_to_two_candidates() {
     checker.sends(&first.view(), &granted(1)).expect("the vote is on the disk");
     let second = node(2, 1, &[]).votes(3);
     let what = checker.sends(&second.view(), &granted(3)).expect_err("a second vote");
-    assert!(what.starts_with("n2 votes for n1 and"), "it says {what:?}");
+    assert!(what.starts_with("n2 votes for n1 and"), "unexpected error: {what:?}");
 }
 
 #[test]
@@ -379,14 +379,14 @@ fn a_read_that_misses_what_was_committed() {
     checker.read_begins(Ticket(8));
     checker.response(Ticket(7), &Reply::ReadAt(Index(1))).expect("it sees entry 1");
     let what = checker.response(Ticket(8), &Reply::ReadAt(Index(0))).expect_err("stale");
-    assert!(what.starts_with("stale read"), "it says {what:?}");
+    assert!(what.starts_with("stale read"), "unexpected error: {what:?}");
     assert!(checker.has_response(Ticket(7)) && !checker.has_response(Ticket(9)));
 }
 
 #[test]
 fn a_request_with_two_responses() {
     let mut checker = Checker::default();
-    checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect("the first answer");
+    checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect("first response");
     let what = checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect_err("the second");
-    assert!(what.starts_with("answered twice"), "it says {what:?}");
+    assert!(what.starts_with("second response"), "unexpected error: {what:?}");
 }
