@@ -18,7 +18,9 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
         .await
         .expect("the leadership is transferred");
     let successor = format!("{next_id:x} (n{})", next + 1);
-    cluster.wait_for_log(first, &["steps down", "a leadership transfer was requested", &successor]).await;
+    cluster
+        .wait_for_log(first, &["steps down", "a leadership transfer was requested", &successor])
+        .await;
 
     let (url, is_learner) = (cluster.peer_url(3), true);
     let added = cluster.connection(next).add_member(&url, is_learner, CALL_TIMEOUT).await;
