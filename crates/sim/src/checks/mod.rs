@@ -10,7 +10,7 @@
 //! was applied, and which response a client got. Only the core's status (term, role, commit index
 //! and so on) is self-reported. Most invariants cite their source in their name.
 //!
-//! Checks shared with the golden scripts and the model checker are in [`raft_core::safety`].
+//! Checks shared with the golden scripts and the model checker are in [`raft_core::testing`].
 
 mod acknowledged_writes;
 mod commits;

@@ -342,7 +342,7 @@ impl EventHandler<'_> {
             Effect::Fetch { id, epoch, first, last, .. } => {
                 node.fetches.push(Fetch { id, epoch, first, last, read: None });
             }
-            Effect::Answer { ticket, reply } => self.replies.push((ticket, reply)),
+            Effect::Respond { ticket, reply } => self.replies.push((ticket, reply)),
             Effect::Stop(_) => node.stopped = true,
             Effect::TakeSnapshot => node.takes_snapshot = true,
             Effect::SendSnapshot { to, term, id } => self.send_snapshot(to, term, id),

@@ -27,7 +27,7 @@ use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadErro
 use raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
 use raft_driver::queues::Notice;
 use raft_driver::recovery::Stores;
-use raft_driver::request::{Answer, CallId, Done, RequestBody, RequestError};
+use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
 use raft_driver::{Driver, DriverConfig, OpenError};
 use raft_net::Frame;
 use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
@@ -312,7 +312,7 @@ impl Process {
             outcomes: std::mem::take(&mut self.immediate_outcomes),
             ..Output::default()
         };
-        for Answer { call, result } in outgoing.answers {
+        for Response { call, result } in outgoing.responses {
             match self.calls.remove(&call) {
                 Some(Call::Write(op)) => output.outcomes.push((op, write_outcome(result))),
                 Some(Call::Read(op, range)) => {
