@@ -45,7 +45,7 @@ use raft_core::{
     Entry, EntryKind, HardState, Index, NodeId, Position, RequestId, SnapshotMeta, Term,
 };
 
-use super::segment::BufferedFile;
+use super::buffered::BufferedFile;
 use crate::encoding::{Reader, put_hard_state, put_meta, put_request};
 use crate::log_store::LogWrite;
 

@@ -38,6 +38,7 @@
 //! After a failed write the store rejects all further writes. Golden bytes in the tests pin the
 //! format, and `docs/storage-format.md` describes it.
 
+mod buffered;
 mod frame;
 mod progress;
 mod reader;

@@ -16,8 +16,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::{Entry, Index};
 
+use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, RawEntry, Slot};
-use super::segment::{BufferedFile, SegmentFile};
+use super::segment::SegmentFile;
 use crate::error::StorageError;
 use crate::log_store::LogReader;
 
