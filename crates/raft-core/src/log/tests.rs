@@ -8,8 +8,8 @@ use proptest::test_runner::Config;
 
 use super::{Cache, Log, LogSummary, SnapshotMeta};
 use crate::config::Limits;
-use crate::effect::{Write, WriteOp};
 use crate::entry::{Entry, EntryKind};
+use crate::log::{Write, WriteOp};
 use crate::membership::Membership;
 use crate::types::{Index, NodeId, Term, Time, TransferId, WriteSeq};
 
