@@ -104,7 +104,7 @@ impl Jwt {
     }
 
     /// The user and the auth revision in a token, if it is valid now.
-    pub(super) fn verify(&self, token: &str) -> Option<(String, u64)> {
+    pub fn verify(&self, token: &str) -> Option<(String, u64)> {
         let lock = || self.0.verified.lock().unwrap_or_else(PoisonError::into_inner);
         let known = lock().get(token).cloned();
         let claims = known.or_else(|| {

@@ -1,15 +1,10 @@
 //! Fuzz target for JSON Web Tokens and their keys.
 
-// The file needs nothing else of its crate, which would take long to compile.
-#[path = "../../../etcd-api/src/auth/jwt.rs"]
-mod jwt;
-
 use std::time::Duration;
 
+use etcd_api::auth::jwt::Jwt;
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::Value;
-
-use jwt::Jwt;
 
 const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 const TTL: Duration = Duration::from_secs(60);
