@@ -12,7 +12,7 @@ use raft_core::{NodeId, Time};
 
 use crate::bench::BenchArgs;
 #[cfg(feature = "planted-bugs")]
-use crate::mutation::search::SearchOptions;
+use crate::bug_search::{SearchOptions, search_for_bugs};
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::{self, Mutation};
 use crate::options::{LONG_CHAOS, Options, format_numbers, parse_numbers};
@@ -428,7 +428,7 @@ impl BugsArgs {
             jobs: self.jobs.unwrap_or_else(cores),
             shrinking_effort: self.shrink.then_some(SHRINKING_EFFORT),
         };
-        mutation::search::search_for_bugs(search_options, out)
+        search_for_bugs(search_options, out)
     }
 }
 

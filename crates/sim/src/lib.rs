@@ -32,6 +32,8 @@
 
 pub mod admin;
 pub mod bench;
+#[cfg(feature = "planted-bugs")]
+pub mod bug_search;
 pub mod checks;
 pub mod cli;
 pub mod counts;

@@ -11,7 +11,7 @@ const PLANTED: [&str; 5] = [
     "crates/raft-driver/src/planted.rs",
     "crates/raft-storage/src/planted.rs",
     "crates/kv-statemachine/src/planted.rs",
-    "crates/sim/src/mutation/mod.rs",
+    "crates/sim/src/mutation.rs",
 ];
 
 /// A text file of the repository.

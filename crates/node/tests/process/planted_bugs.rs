@@ -1,6 +1,6 @@
 //! Test that the released program contains no planted bugs, which are built in only to check that
 //! the tests find them. It searches for their names.
-//! `crates/sim/tests/mutations.rs` shows that a program with planted bugs contains these names.
+//! `crates/sim/tests/it/mutations.rs` shows that a program with planted bugs contains these names.
 
 use testkit::repository;
 

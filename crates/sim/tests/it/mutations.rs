@@ -1,8 +1,8 @@
 //! The simulator finds known bugs. `sim bugs` searches for all of them. These tests cover those
 //! that are found within a few seeds.
-#![cfg(feature = "planted-bugs")]
 
-use sim::mutation::{BugSearch, OTHER_PROPERTIES, by_name, find_bug};
+use sim::bug_search::{BugSearch, find_bug};
+use sim::mutation::{OTHER_PROPERTIES, by_name};
 use sim::report::Failure;
 use sim::shrink::shrink;
 use sim::trace::Trace;

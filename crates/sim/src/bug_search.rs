@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::{self, Write};
 
-use super::{ALL, Mutation, OTHER_PROPERTIES};
+use crate::mutation::{ALL, Mutation, OTHER_PROPERTIES};
 use crate::options::{LONG_CHAOS, Options};
 use crate::report::{Failure, LIVENESS};
 use crate::runner::{self, Seeds};

@@ -2,14 +2,12 @@
 //! that the simulator finds them. They are not compiled into releases.
 //!
 //! Each crate lists the bugs that can be planted in it. [`ALL`] names, for each bug, the property
-//! that must find it. [`find_bug`] searches for the first seed on which this happens.
+//! that must find it. [`bug_search`](crate::bug_search) searches for the first seed on which this happens.
 //! [`OTHER_PROPERTIES`] lists the properties that [`ALL`] does not name, each with a bug that it
 //! finds too. This shows that these properties can fail.
 //!
 //! A search for a bug checks only its property. If another property, an assertion or a timeout
 //! failed first, this would prove nothing about the property.
-
-pub mod search;
 
 use std::fmt;
 
@@ -20,8 +18,6 @@ use raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
 use crate::report::{LIVENESS, STARTS_AGAIN};
-
-pub use search::{BugSearch, Finding, SearchResult, find_bug};
 
 /// A planted bug, with the property that is to find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
