@@ -1,4 +1,4 @@
-//! The search for the seed on which the property for a bug finds it, and the command `sim bugs`.
+//! Searches for the first seed that catches a planted bug. Implements `sim bugs`.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -14,21 +14,21 @@ use crate::shrink::shrink;
 pub struct BugSearch {
     /// The bug.
     pub mutation: &'static Mutation,
-    /// The property that is to find it.
+    /// The property expected to catch it.
     pub property: &'static str,
-    /// The last seed. The first one is 1.
+    /// The last seed to try. The search starts at 1.
     pub seeds: u64,
-    /// The number of threads. The result does not depend on it.
+    /// The number of threads. Does not affect the result.
     pub jobs: usize,
 }
 
 impl BugSearch {
-    /// A search for a bug by the property that [`ALL`] names.
+    /// A search that uses the property that [`ALL`] names for the bug.
     pub fn of(mutation: &'static Mutation, seeds: u64, jobs: usize) -> BugSearch {
         BugSearch { mutation, property: mutation.property, seeds, jobs }
     }
 
-    /// Whether the bug only stops the progress of a cluster.
+    /// Whether the bug violates only liveness.
     fn is_about_liveness(&self) -> bool {
         self.property == LIVENESS
     }
@@ -40,7 +40,7 @@ impl BugSearch {
     }
 }
 
-/// The seed on which a bug was found, and the failure.
+/// The seed that caught a bug, and the failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The seed.
@@ -54,22 +54,22 @@ pub struct Finding {
 pub struct SearchResult {
     /// The search.
     pub search: BugSearch,
-    /// Where the bug was found while the assertions of the core were on.
+    /// The finding with the core's assertions enabled.
     pub with_assertions: Option<Finding>,
-    /// Where it was found while they were off. This is not searched for a bug that only stops
-    /// progress, since that breaks no assertion.
+    /// The finding with the assertions disabled. Liveness bugs skip this search, because they break
+    /// no assertion.
     pub without_assertions: Option<Finding>,
 }
 
 impl SearchResult {
-    /// Whether the bug was found. A bug that breaks safety must be found without the help of the
-    /// core's assertions. The two runs of a seed are the same up to the first broken assertion. So
-    /// if only the run without assertions finds the bug, an assertion came first.
+    /// Whether the bug was caught. A safety bug must be caught without the help of the core's
+    /// assertions. The two runs of a seed are identical up to the first failed assertion, so if
+    /// only the run without assertions catches the bug, an assertion fired first.
     pub fn is_found(&self) -> bool {
         self.seed().is_some()
     }
 
-    /// The seed on which it was found.
+    /// The seed that caught the bug.
     pub fn seed(&self) -> Option<u64> {
         let finding = match self.search.is_about_liveness() {
             true => &self.with_assertions,
@@ -78,7 +78,7 @@ impl SearchResult {
         finding.as_ref().map(|finding| finding.seed)
     }
 
-    /// The options of the run that found it.
+    /// The options of the run that caught the bug.
     pub fn options(&self) -> Options {
         self.search.options(!self.search.is_about_liveness())
     }
@@ -102,7 +102,8 @@ impl fmt::Display for SearchResult {
     }
 }
 
-/// Searches for a bug without the assertions of the core, and then with them on the same seeds.
+/// Searches for a bug with the core's assertions disabled, then on the same seeds with them
+/// enabled.
 pub fn find_bug(search: BugSearch) -> SearchResult {
     let without_assertions =
         if search.is_about_liveness() { None } else { first_finding(search, true) };
@@ -128,22 +129,23 @@ fn first_finding(search: BugSearch, counts_broken_invariants: bool) -> Option<Fi
     finding
 }
 
-/// What `sim bugs` searches for.
+/// The options of `sim bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchOptions {
     /// Only this bug, or `None` for all.
     pub only: Option<&'static Mutation>,
-    /// The last seed. The first one is 1.
+    /// The last seed to try. The search starts at 1.
     pub seeds: u64,
     /// The number of threads.
     pub jobs: usize,
-    /// Shrink the failing runs, each for as long as this many runs of its seed take.
+    /// The budget for shrinking each failing run, as a multiple of its length. `None`: no
+    /// shrinking.
     pub shrinking_effort: Option<u64>,
 }
 
-/// Searches for the bugs, by the properties of [`ALL`] and of [`OTHER_PROPERTIES`], and prints
-/// where each was found. Then runs the same seeds without a bug. Returns whether all bugs were
-/// found and no seed failed without a planted bug.
+/// Searches for the bugs of [`ALL`] and [`OTHER_PROPERTIES`], and prints the seed that caught each.
+/// Then runs the same seeds without a bug, as a control. Returns whether all bugs were caught and
+/// the control passed.
 ///
 /// # Errors
 ///
@@ -151,7 +153,7 @@ pub struct SearchOptions {
 pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> io::Result<bool> {
     let SearchOptions { only, seeds, jobs, shrinking_effort } = search_options;
     writeln!(out, "{:>3}  {:<30} {:>7} {:>7}  found by", "row", "bug", "checked", "ignored")?;
-    let (mut results, mut shares) = (Vec::new(), Vec::new());
+    let (mut results, mut fractions) = (Vec::new(), Vec::new());
     let named = ALL.iter().map(|mutation| BugSearch::of(mutation, seeds, jobs));
     let others = OTHER_PROPERTIES.iter().map(|&(property, mutation)| BugSearch {
         mutation,
@@ -164,22 +166,22 @@ pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> i
         let result = find_bug(search);
         writeln!(out, "{result}")?;
         if let Some(effort) = shrinking_effort {
-            shares.extend(shrunk_share(&result, effort, out)?);
+            fractions.extend(shrunk_fraction(&result, effort, out)?);
         }
         out.flush()?;
         results.push(result);
     }
     writeln!(out, "the seeds that find each bug, with the core's assertions checked or ignored")?;
     let worst = summarize(&results, seeds, out)?;
-    if let Some(median) = median(&mut shares) {
+    if let Some(median) = median(&mut fractions) {
         writeln!(out, "the median shrunk run has {median:.3} of the original steps")?;
     }
     let is_clean = run_without_bug(worst, jobs, out)?;
     Ok(is_clean && results.iter().all(SearchResult::is_found))
 }
 
-/// Shrinks the run that found a bug, and prints and returns the share of its steps that is left.
-fn shrunk_share(
+/// Shrinks the run that caught a bug. Prints and returns the fraction of steps that remain.
+fn shrunk_fraction(
     result: &SearchResult,
     effort: u64,
     out: &mut impl Write,
@@ -191,7 +193,7 @@ fn shrunk_share(
     Ok(Some(after as f64 / before as f64))
 }
 
-/// Prints how many bugs were found and on which seeds. Returns the last of these seeds.
+/// Prints how many bugs were caught, and on which seeds. Returns the highest of those seeds.
 fn summarize(results: &[SearchResult], seeds: u64, out: &mut impl Write) -> io::Result<u64> {
     let mut found: Vec<u64> = results.iter().filter_map(SearchResult::seed).collect();
     found.sort_unstable();
@@ -203,9 +205,9 @@ fn summarize(results: &[SearchResult], seeds: u64, out: &mut impl Write) -> io::
     Ok(worst)
 }
 
-fn median(shares: &mut [f64]) -> Option<f64> {
-    shares.sort_by(f64::total_cmp);
-    shares.get(shares.len() / 2).copied()
+fn median(fractions: &mut [f64]) -> Option<f64> {
+    fractions.sort_by(f64::total_cmp);
+    fractions.get(fractions.len() / 2).copied()
 }
 
 /// Runs the seeds up to `worst` without a bug, and checks all properties.

@@ -1,13 +1,13 @@
-//! Planted bugs: known failures of other systems, built into the real code on purpose. They show
-//! that the simulator finds them. They are not compiled into releases.
+//! Mutation testing with planted bugs: known failures of other systems, deliberately built into the
+//! production code to prove that the simulator catches them. Releases do not contain them.
 //!
-//! Each crate lists the bugs that can be planted in it. [`ALL`] names, for each bug, the property
-//! that must find it. [`bug_search`](crate::bug_search) searches for the first seed on which this happens.
-//! [`OTHER_PROPERTIES`] lists the properties that [`ALL`] does not name, each with a bug that it
-//! finds too. This shows that these properties can fail.
+//! Each crate lists the bugs that can be planted in it. [`ALL`] maps each bug to the property that
+//! must catch it, and [`bug_search`](crate::bug_search) finds the first seed on which it does.
+//! [`OTHER_PROPERTIES`] pairs the remaining properties with a bug that they also catch, which
+//! proves that they can fail.
 //!
-//! A search for a bug checks only its property. If another property, an assertion or a timeout
-//! failed first, this would prove nothing about the property.
+//! A search checks only the one property. If another property, an assertion or a timeout failed
+//! first, the run would prove nothing about it.
 
 use std::fmt;
 
@@ -19,19 +19,19 @@ use raft_storage::Bug as Storage;
 use crate::checks::{Checks, property};
 use crate::report::{LIVENESS, STARTS_AGAIN};
 
-/// A planted bug, with the property that is to find it.
+/// A planted bug, with the property expected to catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mutation {
     /// The bug.
     pub bug: Bug,
-    /// The property that is to find it. See [`Failure::name`](crate::report::Failure::name).
+    /// The property expected to catch it. See [`Failure::name`](crate::report::Failure::name).
     pub property: &'static str,
 }
 
 /// A bug, by the crate that it is planted in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
-    /// In the protocol.
+    /// In the Raft core.
     Core(raft_core::Bug),
     /// In the driver.
     Driver(raft_driver::Bug),
@@ -73,17 +73,17 @@ impl fmt::Display for Mutation {
     }
 }
 
-/// A bug of the simulated transport.
+/// A bug in the simulated transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TransportBug {
-    /// No node records the storage ids of the members. So a handshake accepts a wiped disk, and a
-    /// node with an empty directory learns from no peer that it existed before. etcd has no such
-    /// record: its operators must remove a wiped member and add it as a new one.
+    /// Nodes do not record the members' storage ids, so a handshake accepts a wiped disk, and a
+    /// node with an empty data directory cannot learn from a peer that it existed before. etcd
+    /// keeps no such record: its operators must remove a wiped member and add it as a new one.
     KeepsNoRecords,
 }
 
 impl TransportBug {
-    /// All of them, in the order of their rows.
+    /// All transport bugs, in row order.
     pub const ALL: &[TransportBug] = &[TransportBug::KeepsNoRecords];
 
     /// Its name on the command line.
@@ -160,7 +160,7 @@ pub const ALL: &[Mutation] = &[
     store(Store::AcceptsOldAuthRevision, property::PERMITTED),
 ];
 
-/// Properties that [`ALL`] does not name, each with a bug that it finds.
+/// The properties that [`ALL`] does not name, each with a bug that it catches.
 pub const OTHER_PROPERTIES: &[(&str, &Mutation)] = &[
     (property::LOG_MATCHING, &core(Core::AppendEndsLog, property::ELECTABLE)),
     (property::LEADER_COMPLETENESS, &core(Core::AppendEndsLog, property::ELECTABLE)),
@@ -170,29 +170,29 @@ pub const OTHER_PROPERTIES: &[(&str, &Mutation)] = &[
     (property::LINEARIZABLE_KEYS, &core(Core::ReadsByLease, property::LINEARIZABLE)),
 ];
 
-/// The property with this name.
+/// Looks up a property by name.
 ///
 /// # Errors
 ///
-/// If there is none. The error lists all names.
+/// If there is no such property. The message lists the valid names.
 pub fn property_by_name(name: &str) -> Result<&'static str, String> {
     let checks = Checks::default();
     let names = || checks.names().chain([LIVENESS, STARTS_AGAIN]);
     names().find(|known| *known == name).ok_or_else(|| {
         let names: Vec<&str> = names().collect();
-        format!("there is no such property; there are: {}", names.join("; "))
+        format!("unknown property; expected one of: {}", names.join("; "))
     })
 }
 
-/// The bug with this name.
+/// Looks up a bug by name.
 ///
 /// # Errors
 ///
-/// If there is none. The error lists all names.
+/// If there is no such bug. The message lists the valid names.
 pub fn by_name(name: &str) -> Result<&'static Mutation, String> {
     ALL.iter().find(|mutation| mutation.name() == name).ok_or_else(|| {
         let names: Vec<&str> = ALL.iter().map(Mutation::name).collect();
-        format!("there is no such bug; there are {}", names.join(", "))
+        format!("unknown bug; expected one of: {}", names.join(", "))
     })
 }
 
@@ -239,11 +239,11 @@ mod tests {
         assert!(by_name("no-such-bug").unwrap_err().contains("skips-sync"));
     }
 
-    /// No bug violates the properties that are left out, or only on one of hundreds of seeds. The
-    /// unit tests of their checks show that they can fail.
+    /// The exempt properties are violated by no bug, or only on one seed in hundreds. Their unit
+    /// tests prove that they can fail.
     #[test]
     fn every_property_has_a_bug_that_it_catches() {
-        let left_out = [
+        let exempt = [
             "election safety (Raft paper, figure 3)",
             "leaders only append (Raft paper, figure 3)",
             "purges stay below the durable state and the newest snapshot",
@@ -252,7 +252,7 @@ mod tests {
         ];
         let named = ALL.iter().map(|mutation| mutation.property);
         let others = OTHER_PROPERTIES.iter().map(|(property, _)| *property);
-        let caught: BTreeSet<&str> = named.chain(others).chain(left_out).collect();
+        let caught: BTreeSet<&str> = named.chain(others).chain(exempt).collect();
         let known: BTreeSet<&str> =
             Checks::default().names().chain([LIVENESS, STARTS_AGAIN]).collect();
         assert_eq!(caught, known);

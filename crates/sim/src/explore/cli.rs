@@ -111,7 +111,7 @@ fn parse_scenario(name: &str) -> Result<String, String> {
     let names = || scenarios::all().iter().map(|one| one.name).collect::<Vec<_>>().join(", ");
     match scenarios::named(name) {
         Some(scenario) => Ok(scenario.name.to_owned()),
-        None => Err(format!("the scenarios are {}", names())),
+        None => Err(format!("unknown scenario; expected one of: {}", names())),
     }
 }
 
@@ -122,5 +122,5 @@ fn parse_bug(name: &str) -> Result<raft_core::Bug, String> {
     all.iter()
         .copied()
         .find(|bug| bug.name() == name)
-        .ok_or_else(|| format!("the bugs are {}", names()))
+        .ok_or_else(|| format!("unknown bug; expected one of: {}", names()))
 }

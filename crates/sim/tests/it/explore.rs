@@ -1,10 +1,10 @@
-//! A quick part of the exhaustive check: the core passes some scenarios, and each
-//! planted bug is found in its scenario.
+//! A quick subset of the model checker's work: the core passes the small scenarios, and each
+//! planted bug is caught in its scenario.
 
 use sim::explore::scenarios;
 use sim::explore::search::{End, Outcome, explore};
 
-/// The most states of a scenario in this selection.
+/// The state limit for these scenarios.
 const MAX_STATES: u64 = 600_000;
 
 fn explore_completely(name: &str) -> Outcome {

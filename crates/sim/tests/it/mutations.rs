@@ -1,5 +1,5 @@
-//! The simulator finds known bugs. `sim bugs` searches for all of them. These tests cover those
-//! that are found within a few seeds.
+//! The simulator catches planted bugs. These tests cover the ones that are caught within a few
+//! seeds; `sim bugs` covers all of them.
 
 use sim::bug_search::{BugSearch, find_bug};
 use sim::mutation::{OTHER_PROPERTIES, by_name};
@@ -8,14 +8,14 @@ use sim::shrink::shrink;
 use sim::trace::Trace;
 use sim::world;
 
-/// Each bug has to be found within this many seeds.
+/// Each bug must be caught within this many seeds.
 const SEEDS: u64 = 80;
-/// The number of threads of a search.
+/// The number of threads per search.
 const JOBS: usize = 2;
-/// A run is shrunk for as long as this many runs of its seed take.
+/// The shrinking budget, as a multiple of the original run's length.
 const SHRINKING_EFFORT: u64 = 40;
 
-/// Checks that the property for the bug finds it.
+/// Asserts that a bug is caught by its expected property.
 fn assert_found(name: &str) {
     let mutation = by_name(name).expect("the bug is listed");
     let result = find_bug(BugSearch::of(mutation, SEEDS, JOBS));
@@ -37,10 +37,10 @@ fn a_failing_run_is_shrunk() {
     assert!(after * 4 <= before, "shrunk from {before} steps to {after}");
 }
 
-/// `sim::mutation::ALL` names one property for each bug. The properties that it does not name can
+/// `sim::mutation::ALL` names one property for each bug. This proves that the other properties can
 /// fail too.
 #[test]
-fn each_property_that_no_bug_names_finds_a_bug_too() {
+fn each_other_property_catches_a_bug_too() {
     for &(property, mutation) in OTHER_PROPERTIES {
         let result = find_bug(BugSearch { property, ..BugSearch::of(mutation, SEEDS, JOBS) });
         assert!(result.is_found(), "{property} did not find {mutation}: {result}");
@@ -59,13 +59,13 @@ fn memberships_that_outlive_their_entry_are_found() {
 }
 
 #[test]
-fn votes_given_twice_are_found() {
+fn double_votes_are_found() {
     assert_found("step-down-forgets-vote");
     assert_found("vote-before-term");
 }
 
 #[test]
-fn promises_before_the_disk_has_them_are_found() {
+fn promises_before_fsync_are_found() {
     assert_found("candidate-before-durable");
     assert_found("skips-sync");
 }
@@ -81,12 +81,12 @@ fn stale_reads_are_found() {
 }
 
 #[test]
-fn commits_of_what_is_not_verified_are_found() {
+fn commits_of_unverified_entries_are_found() {
     assert_found("commits-unverified");
 }
 
 #[test]
-fn appends_that_cut_off_what_matches_are_found() {
+fn appends_that_truncate_matching_entries_are_found() {
     assert_found("append-ends-log");
 }
 
@@ -96,7 +96,7 @@ fn commits_by_half_of_the_voters_are_found() {
 }
 
 #[test]
-fn entries_of_a_cache_that_was_not_cut_are_found() {
+fn stale_cached_entries_are_found() {
     assert_found("cache-not-cut");
 }
 
@@ -118,7 +118,7 @@ fn acknowledgements_that_count_for_other_data_are_found() {
 }
 
 #[test]
-fn snapshots_over_what_was_acknowledged_are_found() {
+fn snapshots_over_acknowledged_entries_are_found() {
     assert_found("snapshot-over-newer");
 }
 
@@ -133,12 +133,12 @@ fn installations_that_reset_the_log_first_are_found() {
 }
 
 #[test]
-fn clusters_that_depose_their_leaders_for_ever_are_found() {
+fn endless_leader_changes_are_found() {
     assert_found("ignores-healthy-leader");
 }
 
 #[test]
-fn members_that_need_snapshot_after_snapshot_are_found() {
+fn snapshot_loops_are_found() {
     assert_found("keeps-nothing-for-snapshots");
 }
 
@@ -155,7 +155,7 @@ fn leases_that_a_deposed_leader_renews_are_found() {
 }
 
 #[test]
-fn ways_around_permissions_are_found() {
+fn permission_bypasses_are_found() {
     assert_found("checks-only-before-proposing");
     assert_found("checks-only-outer-txn");
     assert_found("accepts-old-auth-revision");
@@ -164,10 +164,10 @@ fn ways_around_permissions_are_found() {
 /// The opposite is checked in `crates/node/tests/process/planted_bugs.rs`: releases do not
 /// contain these names.
 #[test]
-fn a_program_built_with_planted_bugs_contains_their_names() {
-    let program = std::fs::read(env!("CARGO_BIN_EXE_sim")).expect("the program can be read");
+fn a_binary_built_with_planted_bugs_contains_their_names() {
+    let binary = std::fs::read(env!("CARGO_BIN_EXE_sim")).expect("read the sim binary");
     for mutation in sim::mutation::ALL {
         let name = mutation.name().as_bytes();
-        assert!(program.windows(name.len()).any(|bytes| bytes == name), "{mutation} is not there");
+        assert!(binary.windows(name.len()).any(|bytes| bytes == name), "{mutation} is missing");
     }
 }
