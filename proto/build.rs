@@ -36,8 +36,8 @@ fn config() -> prost_build::Config {
     config
 }
 
-/// Finds the `.proto` files in a directory. Cargo is told to watch the directories too, so that it notices
-/// a new file.
+/// Finds the `.proto` files in a directory. Cargo watches the directories too, so that it notices
+/// new files.
 fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={}", directory.display());
     for entry in fs::read_dir(directory)? {

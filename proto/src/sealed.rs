@@ -1,8 +1,8 @@
 //! The checksum of each message between nodes.
 //!
 //! Messages between nodes become part of a replicated log, where a flipped bit would stay forever.
-//! TCP's checksum is too weak to exclude that, and it does not cover the way through proxies. So
-//! each message is sent with its own checksum:
+//! TCP's checksum is too weak to rule that out, and is not end-to-end across proxies. So each
+//! message carries its own checksum:
 //!
 //! ```text
 //!   checksum, 4 bytes, little-endian │ the message in protobuf
@@ -13,9 +13,10 @@
 //! stream is lost, the next one has a wrong checksum. The receiver compares it before it decodes
 //! the message. After one wrong checksum, the rest of the stream cannot be used.
 //!
-//! With the feature `grpc`, `ChecksumCodec` does this for whole services. gRPC puts a header with the
-//! length before each message. With a wrong length, a receiver would wait for bytes that are never
-//! sent. So the header has its own checksum, which can be compared as soon as it arrives:
+//! With the feature `grpc`, `ChecksumCodec` does this for whole services. gRPC prefixes each
+//! message with a header that holds its length. With a corrupt length, a receiver would wait for
+//! bytes that never come, so the header has its own checksum, which is verified as soon as it
+//! arrives:
 //!
 //! ```text
 //!   gRPC's header: 0, length (4 bytes) │ checksum of the header │ checksum │ the message
@@ -61,7 +62,7 @@ pub struct StreamChecksum {
     last: u32,
 }
 
-/// A message that is damaged, or that does not follow the previous message of the stream.
+/// A message that is corrupt, or that does not follow the previous message of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChecksumError {
     /// It is shorter than a checksum.

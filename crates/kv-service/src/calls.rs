@@ -50,44 +50,44 @@ pub enum Response {
 pub struct LeaseRequest {
     /// The lease.
     pub lease: i64,
-    /// Whether to renew it. Otherwise only the time that it has left is returned.
+    /// Whether to renew the lease, or only return its remaining TTL.
     pub renews: bool,
 }
 
-/// The answer to a [`LeaseRequest`].
+/// The reply to a [`LeaseRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseReply {
     /// The lease exists, and was renewed if that was requested.
     Remaining {
         /// The granted TTL, in seconds.
         ttl_seconds: i64,
-        /// How long it has left.
+        /// The remaining TTL.
         remaining: Duration,
     },
     /// There is no such lease.
     NotFound,
-    /// The lease has a long TTL, so it is renewed by a log entry. This has not happened yet: the
-    /// member that asked must propose the entry.
+    /// The lease has a long TTL, so it is renewed through the log. It has not been renewed yet: the
+    /// requester must propose the entry.
     RenewByLog {
         /// The granted TTL, in seconds.
         ttl_seconds: i64,
         /// The index of the entry that granted it.
         granted_at: Index,
     },
-    /// Nothing was done: the node does not lead, was too slow, or the lease is about to expire. Ask
-    /// again.
+    /// Nothing was done: the node is not the leader or was too slow, or the lease is about to
+    /// expire.
     Retry,
 }
 
 /// The maximum number of requests in one message.
 pub const MAX_LEASE_REQUESTS: usize = 1000;
 
-/// A request of a member that compares its data with those of another one.
+/// A request for a hash of a member's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashRequest {
     /// The changes up to this revision are hashed.
     pub revision: i64,
-    /// They are hashed after the entry with this index is applied. Then the revision exists.
+    /// The member must first apply the entry with this index, so that the revision exists.
     pub applied: Index,
 }
 
@@ -118,7 +118,7 @@ pub async fn ask_leases(
     replies
 }
 
-/// Asks a member to hash its data, on a new connection.
+/// Fetches a hash of a member's data, on a new connection.
 ///
 /// # Errors
 ///
@@ -136,7 +136,7 @@ pub async fn ask_hash(
     hash_from(peer.id, dial_and_call(options, &peer.addresses, cluster, call).await?)
 }
 
-/// Asks a member for its encoded status.
+/// Fetches a member's encoded status.
 ///
 /// # Errors
 ///

@@ -17,8 +17,7 @@ pub enum Error {
     /// The request exceeds the size limit.
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// The deletion or transaction was executed, but the data that it should return exceeds the
-    /// limit of an answer.
+    /// The deletion or transaction was executed, but its response exceeds the size limit.
     #[error(
         "the write is done, in revision {revision}, but what it reads is too large for an answer: \
          read it by itself"
@@ -65,7 +64,7 @@ pub enum Error {
     /// The new leader did not take over in time. It may still do so.
     #[error("etcdserver: request timed out, leader transfer took too long")]
     TransferTimedOut,
-    /// Defragmentation needs free disk space for a while, and there is too little.
+    /// Defragmentation needs temporary disk space, and there is too little.
     #[error("the disk has too little free space for a merge; free some space first")]
     NoSpaceToReclaim,
     /// Not all members know this kind of request yet. Nothing was done.
@@ -103,7 +102,7 @@ impl From<ReadError> for Error {
         match error {
             ReadError::Request(error) => Error::Request(error),
             ReadError::NotReadOnly | ReadError::Storage(_) => Error::Storage(error.to_string()),
-            // Nobody waits for the answer, except when the node stops.
+            // A read is cancelled only if its caller is gone or the node is stopping.
             ReadError::Cancelled => Error::Stopped,
         }
     }

@@ -9,7 +9,8 @@ use crate::background::corruption;
 use crate::calls::{METHODS, Request, Response};
 use crate::client::{Client, Inner};
 
-/// The reference is weak, so that an open connection does not keep the store open.
+/// Serves application calls. The reference is weak, so that a connection does not keep the store
+/// open.
 pub struct PeerService(Weak<Inner>);
 
 impl PeerService {

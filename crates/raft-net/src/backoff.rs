@@ -1,8 +1,8 @@
-//! Pauses between retries.
+//! Exponential backoff between retries.
 
 use std::time::Duration;
 
-/// Pauses that double, from the first to the longest.
+/// Capped exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -11,24 +11,24 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses that double from `first` up to `longest`.
+    /// Delays that double from `initial` up to `max`.
     pub fn new(first: Duration, longest: Duration) -> Backoff {
         Backoff { first, longest, next: first }
     }
 
-    /// The pause after another failure.
+    /// The delay after another failure.
     pub fn next_pause(&mut self) -> Duration {
         let pause = self.next.min(self.longest);
         self.next = pause.saturating_mul(2);
         pause
     }
 
-    /// Makes all further pauses the longest one, for a cause that will not pass by itself.
+    /// Jumps to the maximum delay, for a failure that is not transient.
     pub fn slow_down(&mut self) {
         self.next = self.longest;
     }
 
-    /// Starts with the first pause again.
+    /// Starts over with the initial delay.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

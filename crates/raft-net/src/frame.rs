@@ -2,12 +2,12 @@
 //!
 //! # Snapshots
 //!
-//! Snapshots have their own connection, [`Lane::Snapshot`]. The sender begins with a
-//! [`SnapshotHeader`]. The receiver answers with a [`SnapshotProgress`], which has the number of
-//! chunks that it already has. That is more than 0 if an earlier stream of the same transfer broke.
-//! The sender continues from there. The receiver reports its progress after each chunk, so the
-//! sender can limit the chunks in flight. After the last chunk it reports [`Progress::Complete`],
-//! or [`Progress::Failed`] if it cannot store the snapshot.
+//! Snapshots have their own connection, [`Lane::Snapshot`]. The sender starts with a
+//! [`SnapshotHeader`]. The receiver responds with a [`SnapshotProgress`] that counts the chunks it
+//! already has, which is nonzero if an earlier stream of the same transfer broke. The sender
+//! resumes from there. The receiver reports its progress after each chunk, so the sender can limit
+//! the chunks in flight. After the last chunk it reports [`Progress::Complete`], or
+//! [`Progress::Failed`] if it cannot store the snapshot.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ pub enum FrameBody {
         /// The command.
         payload: Bytes,
     },
-    /// The answer to a forwarded write.
+    /// The response to a forwarded write.
     ForwardReply {
         /// The write.
         request: RequestId,
@@ -71,13 +71,13 @@ pub enum FrameBody {
     },
     /// Begins or resumes a snapshot.
     SnapshotHeader(SnapshotHeader),
-    /// A piece of a snapshot.
+    /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
     /// The receiver's progress with a snapshot.
     SnapshotProgress(SnapshotProgress),
 }
 
-/// The answer to a forwarded write.
+/// The outcome of a forwarded write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ForwardOutcome {
     /// It is in the leader's log at this position. It has succeeded when this position is applied.
@@ -94,11 +94,11 @@ pub enum ForwardOutcome {
 /// Why a forwarded write was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ForwardRejection {
-    /// The receiver does not lead.
+    /// The receiver is not the leader.
     NotLeader,
     /// The receiver's leadership ended before it accepted the write.
     LeadershipLost,
-    /// The leadership is being transferred.
+    /// A leader transfer is in progress.
     Transferring,
     /// The leader is overloaded.
     Overloaded,
@@ -134,7 +134,7 @@ pub struct SnapshotHeader {
     pub bytes: u64,
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotChunk {
     /// The transfer.
@@ -142,7 +142,7 @@ pub struct SnapshotChunk {
     /// The number of the chunk in the whole snapshot, from 0. A receiver accepts them in order
     /// only.
     pub number: u64,
-    /// The piece.
+    /// The data.
     pub chunk: Chunk,
 }
 
@@ -168,13 +168,13 @@ pub enum Progress {
     Failed,
 }
 
-/// One of the connections to a peer. Lanes do not delay each other. The frames of one lane arrive
-/// in order.
+/// One of the connections to a peer. Lanes do not block each other, and the frames of one lane
+/// arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Heartbeats, elections and reads. These are small and must not be late.
+    /// Heartbeats, elections and reads: small and latency-sensitive.
     Urgent,
-    /// Appends, forwarded writes, the answers to both, and the progress of received snapshots.
+    /// Appends, forwarded writes, the responses to both, and the progress of received snapshots.
     Bulk,
     /// Snapshots: their headers and chunks.
     Snapshot,

@@ -14,7 +14,7 @@ use crate::frame::Lane;
 pub const FORMAT_VERSION: u32 = 5;
 
 /// The oldest format version that this release works with. Two nodes connect if their protocol
-/// versions differ by one at most, so if their format versions are equal or follow each other.
+/// versions differ by at most one, that is, if their format versions are equal or adjacent.
 pub const PROTOCOL_VERSION: u32 = FORMAT_VERSION - 1;
 
 /// The identity of a node's process.
@@ -43,7 +43,7 @@ pub struct Hello {
     pub lane: Lane,
 }
 
-/// The answer to [`Hello`].
+/// The response to [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
     /// Its [`PROTOCOL_VERSION`].
@@ -116,8 +116,8 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether only the address is wrong. This may pass by itself: a new member can have the
-    /// address of a removed one, and some nodes may not know that yet.
+    /// Whether only the address is wrong. This may be transient: a new member can have the address
+    /// of a removed one, and some nodes may not know that yet.
     pub fn is_wrong_address(&self) -> bool {
         matches!(self, HandshakeError::Receiver { .. })
     }
@@ -129,7 +129,7 @@ impl Identity {
         Hello { protocol_version: PROTOCOL_VERSION, sender: *self, receiver, lane }
     }
 
-    /// The answer to a [`Hello`].
+    /// The response to a [`Hello`].
     pub fn welcome(&self) -> Welcome {
         let (protocol_version, format_version) = (PROTOCOL_VERSION, FORMAT_VERSION);
         Welcome { protocol_version, format_version, sender: *self }
@@ -151,7 +151,7 @@ impl Identity {
         check_storage_id(recorded, hello.sender.storage_id)
     }
 
-    /// Checks the node that answered at the address of `peer`.
+    /// Checks the node that responded at the address of `peer`.
     ///
     /// # Errors
     ///

@@ -26,13 +26,14 @@ use tokio_util::task::TaskTracker;
 use crate::socket::{ListenAddress, Socket, SocketFile};
 use crate::tls::{ServerStream, Tls};
 
-/// How long to wait after a connection could not be accepted.
+/// The backoff after a failed `accept`.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The minimum time between two log messages about the same repeated event.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The same for failed handshakes. Operators need these messages while they set up certificates.
+/// The log interval for failed handshakes, which operators need to see while they set up
+/// certificates.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit of a TLS handshake. The connection holds its permit meanwhile.
+/// The timeout of a TLS handshake. The connection holds its permit meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake (RFC 8446, 5.1). No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 22;
@@ -43,11 +44,11 @@ pub type Connection = Either<Socket, Box<ServerStream>>;
 /// Whether the connections to a socket use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
-    /// None does.
+    /// Plaintext only.
     Off,
-    /// Each client chooses, so anybody can connect. This is for a cluster that is moving to TLS.
+    /// Each client chooses, so anyone can connect. This is for a cluster that is migrating to TLS.
     Optional,
-    /// All do.
+    /// TLS only.
     Required,
 }
 
@@ -100,6 +101,10 @@ impl Listener {
 
     /// Accepts connections until `stop`, and runs `handler` for each. The loop and the connections
     /// are tasks in `tasks` on the runtime.
+    ///
+    /// # Errors
+    ///
+    /// If the socket cannot be registered with the runtime.
     pub fn serve<P, S>(
         self,
         runtime: &Handle,
@@ -182,7 +187,7 @@ async fn accept(listener: &OpenListener) -> io::Result<Socket> {
     }
 }
 
-/// Does the TLS handshake, if the connection has one. `None` if it fails.
+/// Performs the TLS handshake, if the connection uses TLS. `None` if it fails.
 async fn handshake(
     socket: Socket,
     tls: Option<(Tls, Encryption)>,
@@ -192,7 +197,7 @@ async fn handshake(
     let from = remote_address(&socket);
     let handshake = async {
         match first_byte(&socket).await {
-            // Load balancers check a port in this way.
+            // Load balancers health-check a port this way.
             None => Ok(None),
             Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
                 Ok(Some(Either::Left(socket)))
@@ -234,7 +239,7 @@ pub fn remote_address(socket: &Socket) -> Option<SocketAddr> {
     }
 }
 
-/// Waits for the first byte, and leaves it in the socket. `None` if the connection ends before.
+/// Peeks at the first byte. `None` if the connection ends first.
 async fn first_byte(socket: &Socket) -> Option<u8> {
     let mut byte = [0];
     let peeked = match socket {
@@ -307,8 +312,8 @@ impl ConnectionLimit {
     }
 }
 
-/// Limits unfinished handshakes. Anybody can begin them, and each takes a file descriptor. A node
-/// that has no descriptor for its log must stop.
+/// Limits pending handshakes. Anyone can start them, and each takes a file descriptor. A node that
+/// has no descriptor for its log must stop.
 #[derive(Debug)]
 struct HandshakeLimit {
     permits: Arc<Semaphore>,

@@ -1,8 +1,8 @@
 //! Members of the cluster, and changes of the membership, as requested on the peer port.
 //!
-//! Only the leader makes a change, since only it knows the progress of the others. Another member
-//! sends a client's request to the leader as one call. The call is never repeated after it was
-//! sent, since it may have been executed.
+//! Only the leader makes a change, since only it knows the others' progress. Other members forward
+//! a client's request to the leader as one call. The call is never retried once sent, since it may
+//! have been executed.
 
 use std::fmt;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ pub struct MemberStatus {
     pub peer_urls: Vec<String>,
     /// Its URLs for clients; empty until its first start.
     pub client_urls: Vec<String>,
-    /// Whether it has no vote.
+    /// Whether it is a non-voting member.
     pub is_learner: bool,
 }
 
@@ -30,7 +30,7 @@ pub fn member_label(id: NodeId, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { format!("{id:x} ({name})") }
 }
 
-/// A change of one member. At most one vote changes, so there is never a joint phase.
+/// A change to one member. At most one vote changes, so it never needs joint consensus.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a member. The leader chooses its id.
@@ -42,7 +42,7 @@ pub enum MemberChange {
     },
     /// Removes a member permanently.
     Remove(NodeId),
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voter.
     Promote(NodeId),
     /// Changes the URLs of a member.
     Update {
@@ -95,16 +95,16 @@ pub enum ChangeRejection {
     /// There is no such member.
     #[error("no such member")]
     MemberNotFound,
-    /// The member has a vote already.
+    /// The member is already a voter.
     #[error("only a learner can be promoted")]
     NotLearner,
-    /// The learner has less than nine tenths of the log.
+    /// The learner has less than 90% of the log.
     #[error("the learner has not caught up with the leader")]
     LearnerNotReady,
     /// There are already as many learners as allowed.
     #[error("the cluster has too many learners")]
     TooManyLearners,
-    /// After the change, too few members would have started to be a majority.
+    /// After the change, too few members would have started to form a quorum.
     #[error("too few members have started to form a quorum after the change")]
     NotEnoughStarted,
     /// No voter would be left.
@@ -121,7 +121,7 @@ pub enum ChangeFailure {
     /// It is invalid, or too dangerous now.
     #[error(transparent)]
     Rejected(#[from] ChangeRejection),
-    /// It was certainly not made: this node does not lead, or another change is in progress.
+    /// It was certainly not made: this node is not the leader, or another change is in progress.
     #[error("the change was not made: send it again to the current leader")]
     NotMade,
     /// The change may have been made, or may be made later.
@@ -135,7 +135,7 @@ pub type ChangeOutcome = Result<Changed, ChangeFailure>;
 /// A change in progress.
 pub type ChangeFuture = Pin<Box<dyn Future<Output = ChangeOutcome> + Send>>;
 
-/// Answers requests of other members on the peer port.
+/// Serves membership requests from other members on the peer port.
 pub trait MemberService: Send + Sync {
     /// All members of this node's current membership.
     fn members(&self) -> Vec<MemberStatus>;
@@ -146,6 +146,6 @@ pub trait MemberService: Send + Sync {
     /// Whether the removal of the node is committed.
     fn is_removed(&self, id: NodeId) -> bool;
 
-    /// Makes a change within a time limit, if this node leads.
+    /// Makes a change within the timeout, if this node is the leader.
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture;
 }

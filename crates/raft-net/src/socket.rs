@@ -1,4 +1,4 @@
-//! Addresses to listen at: TCP, or a path in the file system.
+//! Listen addresses: TCP, or the path of a Unix socket.
 
 use std::fmt;
 use std::fs;
@@ -23,7 +23,7 @@ pub fn host_of_unix_socket(path: &str) -> &str {
     file.rsplit_once(':').map_or("localhost", |(host, _port)| host)
 }
 
-/// An address to listen at.
+/// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddress {
     /// A TCP address. With port 0 the system chooses a free port.
@@ -48,7 +48,11 @@ impl fmt::Display for ListenAddress {
 }
 
 impl ListenAddress {
-    /// Binds a socket to the address. Connections are rejected until [`BoundSocket::listen`].
+    /// Binds a socket to the address. Connections are refused until [`BoundSocket::listen`].
+    ///
+    /// # Errors
+    ///
+    /// If the address is in use, or cannot be bound for another reason.
     pub fn bind(&self) -> io::Result<BoundSocket> {
         match self {
             ListenAddress::Tcp(address) => {
@@ -72,9 +76,8 @@ impl ListenAddress {
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let rejected = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    // A stream connection is also rejected by a socket that does not listen yet. A datagram
-    // connection is rejected only if no process has the socket. Otherwise the error says that the
-    // socket has another type.
+    // A socket that is not listening yet also refuses stream connections. A datagram connection is
+    // refused only if no process owns the socket; otherwise it fails with a wrong socket type.
     if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(rejected) {
         fs::remove_file(path)?;
     }
@@ -115,15 +118,15 @@ impl BoundSocket {
         }
     }
 
-    /// Listens. `backlog` connections may wait to be accepted.
+    /// Starts listening, with a queue of `backlog` pending connections.
     ///
     /// # Errors
     ///
-    /// If the system rejects.
+    /// If the system call fails.
     ///
     /// # Panics
     ///
-    /// Outside of a runtime of tokio.
+    /// Outside a tokio runtime.
     pub fn listen(self, backlog: u32) -> io::Result<Listener> {
         Ok(Listener::new(match self.0 {
             Either::Left(socket) => Either::Left(socket.listen(backlog)?.into_std()?),

@@ -1,4 +1,4 @@
-//! Finds members by the SRV records of DNS, under the names that etcd uses.
+//! Discovers members through DNS SRV records, under the names that etcd uses.
 //!
 //! ```text
 //!   _etcd-server-ssl._tcp.example.com  SRV 0 0 2380 a.example.com  ─▶  https://a.example.com:2380
@@ -18,7 +18,7 @@ pub const PEERS: &str = "etcd-server";
 /// The service whose records name the client ports.
 pub const CLIENTS: &str = "etcd-client";
 
-/// The time limit for the records of one name, with all name servers and retries.
+/// The timeout for the records of one name, across all name servers and retries.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the records of a cluster are.
@@ -41,8 +41,8 @@ impl Domain {
     ///
     /// # Errors
     ///
-    /// If there is no URL. For [`PEERS`] also if one of the two lookups fails: with a part of the
-    /// members, a node would found another cluster than they do.
+    /// If there is no URL. For [`PEERS`], also if either lookup fails: with only some of the
+    /// members, a node would bootstrap a separate cluster.
     pub async fn look_up(&self, service: &str) -> Result<Vec<String>, LookupError> {
         let resolver = TokioResolver::builder_tokio()
             .and_then(|builder| builder.build())
@@ -91,7 +91,7 @@ async fn look_up(
 fn urls(records: &[Record], scheme: &str) -> Vec<String> {
     let mut found = Vec::new();
     for record in records {
-        // The target `.` says that the service is not offered (RFC 2782).
+        // The target `.` means that the service is not available (RFC 2782).
         if let RData::SRV(srv) = &record.data
             && !srv.target.is_root()
         {

@@ -11,10 +11,10 @@ use crate::handshake::HandshakeError;
 /// Sends frames to peers. Its methods do not block and do not fail. A frame that cannot be sent is
 /// dropped, and the node gets [`TransportEvent::PeerUnreachable`].
 ///
-/// The transport is created with a function that gets the [`TransportEvent`]s. Many threads call
-/// this function at the same time, and it must not block. The function may call [`Transport::send`]
-/// before it returns, so the transport must not hold a lock that `send` needs. The frames of one
-/// lane arrive in the order in which they were sent.
+/// The transport is created with a callback that receives the [`TransportEvent`]s. Many threads
+/// call it concurrently, and it must not block. The callback may call [`Transport::send`], so the
+/// transport must not hold a lock that `send` needs. The frames of one lane arrive in the order in
+/// which they were sent.
 pub trait Transport: Send + Sync {
     /// Sends a frame to a peer, on the frame's [`Lane`](crate::Lane). If the receiver is not among
     /// the peers, the frame goes to the address that the receiver gave when it connected to this
@@ -48,7 +48,7 @@ pub struct Peer {
 /// What a transport reports to its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransportEvent {
-    /// A frame came in.
+    /// A frame arrived.
     Frame {
         /// The sender.
         from: NodeId,
@@ -76,8 +76,8 @@ pub enum TransportEvent {
         /// The incarnation of that process.
         incarnation: Incarnation,
     },
-    /// The handshake with a peer failed, and an operator has to act. The transport continues to
-    /// try, with long pauses. Reported once, until the reason changes or a handshake succeeds.
+    /// The handshake with a peer failed, and an operator has to act. The transport keeps retrying
+    /// at the maximum backoff. Reported once, until the reason changes or a handshake succeeds.
     Rejected {
         /// The peer.
         peer: NodeId,
@@ -86,8 +86,7 @@ pub enum TransportEvent {
         /// Why.
         error: HandshakeError,
     },
-    /// How long a request to the peer and its answer took, on an open connection. Measured
-    /// periodically.
+    /// The round-trip time to the peer on an open connection. Measured periodically.
     RoundTrip {
         /// The peer.
         peer: NodeId,

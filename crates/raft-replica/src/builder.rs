@@ -1,4 +1,4 @@
-//! The builder of a node with any state machine.
+//! The builder for a node that runs any state machine.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ use crate::start::{self, Opened};
 #[derive(Default)]
 pub struct Builder<S = ()> {
     pub(crate) settings: Settings,
-    /// The state of a new cluster.
+    /// The initial state of a new cluster.
     pub(crate) initial_state: S,
 }
 
@@ -40,8 +40,8 @@ impl Builder {
         Builder::default()
     }
 
-    /// Identifies the data directory, asks the peers about this node, and opens the log and the
-    /// snapshots. The caller then opens its state machine, and passes it to [`Opened::run`].
+    /// Identifies the data directory, checks this node's identity with its peers, and opens the log
+    /// and the snapshots. The caller then opens its state machine and passes it to [`Opened::run`].
     ///
     /// # Errors
     ///
@@ -52,7 +52,7 @@ impl Builder {
 }
 
 impl<S> Builder<S> {
-    /// The settings so far.
+    /// The current settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -75,9 +75,9 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Adds a member that the cluster is founded with. This node must be among them, and all
-    /// initial members must get the same list. A node that has data ignores the list. Without any initial member,
-    /// the node is a cluster of its own at `http://localhost:2380`.
+    /// Adds an initial member of the cluster. This node must be one of them, and all initial
+    /// members must be given the same list. A node that already has data ignores the list. Without
+    /// initial members, the node bootstraps a single-node cluster at `http://localhost:2380`.
     pub fn initial_member<U: Into<String>>(
         mut self,
         name: impl Into<String>,
@@ -88,8 +88,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Adds all members that the cluster is founded with, each by its name and its address, such as
-    /// `10.0.0.1:2380` or `https://10.0.0.1:2380`. See [`Builder::initial_member`].
+    /// Adds all initial members, each with its name and an address such as `10.0.0.1:2380` or
+    /// `https://10.0.0.1:2380`. See [`Builder::initial_member`].
     pub fn initial_members<N: Into<String>, A: fmt::Display>(
         self,
         members: impl IntoIterator<Item = (N, A)>,
@@ -100,35 +100,35 @@ impl<S> Builder<S> {
         members.into_iter().fold(self, add_initial_member)
     }
 
-    /// Leaves the names of the initial members out of the first membership, for initial members that know only
-    /// each other's URLs. All of them must begin with the same membership, so all must call this.
-    /// The names in the list then only say which initial member this node is. The application can publish
-    /// the names once the cluster runs.
+    /// Omits the names from the initial membership, for members that know only each other's URLs.
+    /// All initial members must start with the same membership, so all must call this. The names in
+    /// the list then only identify this node's entry. The application can publish the names once
+    /// the cluster is running.
     pub fn unnamed_initial_members(mut self) -> Self {
         self.settings.stores_initial_member_names = false;
         self
     }
 
-    /// The peer URLs of this node, if they are configured apart from the list of initial members. The node
-    /// founds a cluster only if both lead to the same addresses.
+    /// This node's peer URLs, if they are configured separately from the initial members. The node
+    /// bootstraps a cluster only if both settings resolve to the same addresses.
     pub fn advertise_peer<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.settings.advertised = urls.into_iter().map(Into::into).collect();
         self
     }
 
     /// Joins a running cluster that this node was added to. With an empty data directory, the node
-    /// asks the other members for its id and gets the data from them. The members given with
-    /// [`Builder::initial_member`] must be the current members of the cluster. A node that has data
-    /// ignores this.
+    /// fetches its id and the data from the other members. The members given with
+    /// [`Builder::initial_member`] must be the cluster's current members. A node that already has
+    /// data ignores this setting.
     pub fn join_existing(mut self) -> Self {
         self.settings.joins = true;
         self
     }
 
-    /// Makes a new cluster of this member alone, with its data, after the majority of the members
-    /// is lost permanently. The other members are removed; they must have been stopped. Writes that
-    /// they acknowledged and this member does not have are lost. This is done once: at later starts
-    /// this setting has no effect, unless there was a start without it in between.
+    /// Forces a new cluster with only this member and its data, after a permanent loss of quorum.
+    /// The other members are removed and must have been stopped. Acknowledged writes that this
+    /// member lacks are lost. This happens once: the setting has no effect on later starts, unless
+    /// the node was started without it in between.
     pub fn force_new_cluster(mut self) -> Self {
         self.settings.forces_new_cluster = true;
         self
@@ -140,13 +140,13 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Adds an address at which the node listens for its peers. A node without peers needs none.
+    /// Adds an address on which the node listens for peers. A node without peers needs none.
     pub fn listen_peer(mut self, address: impl Into<ListenAddress>) -> Self {
         self.settings.listen_peer.push((address.into(), None));
         self
     }
 
-    /// As [`Builder::listen_peer`], and says whether connections to this address use TLS.
+    /// Like [`Builder::listen_peer`], but also sets whether connections to this address use TLS.
     pub fn listen_peer_with(
         mut self,
         address: impl Into<ListenAddress>,
@@ -156,7 +156,7 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Requires TLS of peers that connect, and uses it for peers with `https` URLs.
+    /// Requires TLS on incoming peer connections, and uses it to dial peers with `https` URLs.
     ///
     /// ```no_run
     /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -164,7 +164,7 @@ impl<S> Builder<S> {
     ///
     /// let opened = raft_replica::Builder::new()
     ///     .name("a")
-    ///     .initial members([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
+    ///     .initial_members([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
     ///     .listen_peer("10.0.0.1:2380".parse::<std::net::SocketAddr>()?)
     ///     .peer_tls(Tls::load(TlsConfig::mutual("a.pem", "a.key", "ca.pem"))?)
     ///     .open()
@@ -177,10 +177,9 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Keeps the cluster from using anything newer than this format version, so that its members can
-    /// go back to an older release. The default and the maximum is
-    /// [`FORMAT_VERSION`](raft_net::FORMAT_VERSION). It has no effect on a version that is in use
-    /// already.
+    /// Caps the format version that the cluster uses, so that its members can be downgraded. The
+    /// default and the maximum is [`FORMAT_VERSION`](raft_net::FORMAT_VERSION). This has no effect
+    /// on a version that is already in use.
     pub fn max_format_version(mut self, version: u32) -> Self {
         self.settings.peer_options.format_version = version.clamp(1, raft_net::FORMAT_VERSION);
         self
@@ -199,7 +198,7 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Whether a node asks for pre-votes before it campaigns; on by default.
+    /// Whether the node runs a pre-vote before it campaigns; on by default.
     pub fn pre_vote(mut self, pre_vote: bool) -> Self {
         self.settings.pre_vote = pre_vote;
         self
@@ -212,9 +211,9 @@ impl<S> Builder<S> {
         self
     }
 
-    /// The maximum size of the log, in bytes, while it is kept for a member that receives a
-    /// snapshot and needs the entries after it. The default is 8 GiB. Whatever is set, the limit is
-    /// at most a quarter of the disk.
+    /// The maximum size of the log, in bytes, while it is retained for a member that is receiving a
+    /// snapshot and needs the entries after it. The default is 8 GiB. The limit is always capped at
+    /// a quarter of the disk.
     pub fn catch_up_log_bytes(mut self, bytes: u64) -> Self {
         self.settings.raft_limits.catch_up_bytes = bytes;
         self
@@ -264,29 +263,29 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Uses a log store of the caller. A new one must begin with [`Builder::bootstrap`].
+    /// Uses a custom log store. A new store must be initialized with [`Builder::bootstrap`].
     ///
-    /// A member must not restart with an empty log store, since its votes would be lost. If the log
-    /// is in the data directory, the other members detect that and reject the member; here they
-    /// cannot.
+    /// A member must not restart with an empty log store, since its votes would be lost. With the
+    /// log in the data directory, the other members detect this and reject the member; with a
+    /// custom store they cannot.
     pub fn log_store(mut self, store: impl LogStore + 'static) -> Self {
         self.settings.log = LogLocation::Custom(Box::new(store));
         self
     }
 
-    /// Uses a snapshot store of the caller.
+    /// Uses a custom snapshot store.
     pub fn snapshot_store(mut self, store: Arc<dyn SnapshotStore>) -> Self {
         self.settings.snapshot_store = Some(store);
         self
     }
 
-    /// Uses a transport of the caller instead of gRPC.
+    /// Uses a custom transport instead of gRPC.
     pub fn transport(mut self, factory: TransportFactory) -> Self {
         self.settings.transport = Some(factory);
         self
     }
 
-    /// The observer that gets all notices.
+    /// The observer that receives all notices.
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.settings.observer = observer;
         self

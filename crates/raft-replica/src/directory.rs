@@ -3,15 +3,15 @@
 //! ```text
 //!   data_dir/
 //!     log/         the log and the hard state, in segments
-//!     snapshots/   complete snapshots, own and received
+//!     snapshots/   complete snapshots, local and received
 //!     state/       the state machine, if it is on disk
 //! ```
 //!
-//! The log's directory is created first, and records which node and cluster the data belongs to; see
+//! The log directory is created first. It records which node and cluster own the data; see
 //! [`DirectoryId`].
 //!
-//! A state machine in memory has no `state/`. A start then reads the newest snapshot and applies the
-//! log after it. It does the same if `state/` is empty or older than the snapshot.
+//! An in-memory state machine has no `state/`. On startup the node then loads the newest snapshot
+//! and replays the log after it. It does the same if `state/` is empty or older than the snapshot.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -24,8 +24,8 @@ use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{DirectoryId, LogStore, SnapshotStore, StorageError};
 
-/// The log preallocates at most the size of the file system divided by this number. That is about a
-/// third of the space that a node keeps free by default.
+/// The log preallocates at most the file system's size divided by this number: about a third of the
+/// default disk reserve.
 const LOG_BUFFER_DIVISOR: u64 = 64;
 /// The lower limit of a [`scaled`] buffer, in bytes.
 const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
@@ -35,15 +35,19 @@ const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
 /// This file exists while the data directory is being cleared.
 const CLEARING: &str = "clearing";
-/// This directory exists from the beginning of a [`Restore`] until it has succeeded.
+/// This directory exists from the start of a [`Restore`] until the restore has succeeded.
 const RESTORING: &str = "restoring";
 /// This file exists from the end of a [`Restore`] until the first start.
 const RESTORED: &str = "restored";
 /// The root of a file system has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Returns which node and cluster a data directory belongs to; `None` if it is new. Nothing in it is
-/// opened or created. If a crash interrupted [`clear`], this completes it.
+/// Returns the node and cluster that own a data directory; `None` if it is new. Opens and creates
+/// nothing. If a crash interrupted the clearing of the directory, this completes it.
+///
+/// # Errors
+///
+/// If the directory cannot be read, or holds an unfinished restore.
 pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
     if is_there(&data_dir.join(RESTORING))? {
         let why = "a restore into it has not finished: run the restore again, or delete the \
@@ -57,8 +61,8 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
     if is_there(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
 }
 
-/// A data directory that is being filled from a backup. No node starts with it until
-/// [`Restore::finish`], since the node would begin with an empty store.
+/// A data directory that is being restored from a backup. No node can start on it before
+/// [`Restore::finish`], since the node would start with an empty state.
 pub struct Restore<'a> {
     data_dir: &'a Path,
     /// The data directory itself, locked against other restores.
@@ -66,7 +70,11 @@ pub struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// Begins in a directory that has no files, or only those of a restore that did not finish.
+    /// Starts a restore into a directory that has no files, or only those of an unfinished restore.
+    ///
+    /// # Errors
+    ///
+    /// If the directory has other files, is locked by another restore, or cannot be written.
     pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
         let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
         files(data_dir)?;
@@ -89,6 +97,10 @@ impl Restore<'_> {
     }
 
     /// Deletes the temporary files. From now on a node can start.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be written.
     pub fn finish(self) -> Result<(), StorageError> {
         let restored = self.data_dir.join(RESTORED);
         let created = fs::File::create(&restored).and_then(|_| sync(self.data_dir));
@@ -101,7 +113,7 @@ impl Restore<'_> {
 }
 
 impl Drop for Restore<'_> {
-    /// Frees the space of a restore that has failed. The mark stays.
+    /// Frees the space of a failed restore. The marker stays.
     fn drop(&mut self) {
         let _ = empty(&self.temporary());
     }
@@ -112,14 +124,15 @@ pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
     is_there(&data_dir.join(RESTORED))
 }
 
-/// Records that a node runs with a restored directory.
+/// Records that a node has started on a restored directory.
 pub(crate) fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
     let mark = data_dir.join(RESTORED);
     let removed = fs::remove_file(&mark).and_then(|()| sync(data_dir));
     removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
 }
 
-/// Whether a directory has more than empty directories, which may be links or mount points.
+/// Whether a directory contains anything but empty directories, which may be symlinks or mount
+/// points.
 fn has_files(directory: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -157,8 +170,12 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// Opens the log in a data directory, or creates it. Also returns the id of the directory. `seed` is a
-/// random number, from which a new directory gets its id.
+/// Opens or creates the log in a data directory, and returns it with the directory's id. A new
+/// directory derives its id from the random `seed`.
+///
+/// # Errors
+///
+/// If the log is locked, corrupt or owned by another node, or on an I/O error.
 pub fn open_log(
     data_dir: &Path,
     owner: &Owner,
@@ -173,8 +190,8 @@ pub fn open_log(
     Ok((Box::new(log), storage_id))
 }
 
-/// Deletes all data in a data directory. After a crash in between, the rest of the log would be
-/// rejected as damaged. So a file marks the directory, and the next start completes the deletion.
+/// Deletes all data in a data directory. After a crash midway, the rest of the log would be
+/// rejected as corrupt, so a marker file makes the next start complete the deletion.
 pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
     let mark = data_dir.join(CLEARING);
     let marked = fs::File::create(&mark).and_then(|_| sync(data_dir));
@@ -189,8 +206,8 @@ pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
     unmarked.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
 }
 
-/// Deletes the contents of a directory. The directory itself stays, since it may be a link or the root of
-/// a file system. `lost+found`, which is in such a root, stays too.
+/// Deletes the contents of a directory. The directory itself stays, since it may be a symlink or a
+/// mount point, and so does `lost+found`.
 fn empty(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -205,13 +222,17 @@ fn empty(directory: &Path) -> io::Result<()> {
     sync(directory)
 }
 
-/// Makes the file names in a directory durable.
+/// Fsyncs a directory, which makes its entries durable.
 fn sync(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }
 
-/// Opens the snapshots in a data directory. A received snapshot must leave half of the reserve free;
-/// until it is installed, the node writes very little else.
+/// Opens the snapshots in a data directory. A received snapshot must leave half of the reserve
+/// free; until it is installed, the node writes very little else.
+///
+/// # Errors
+///
+/// If the snapshots are locked or corrupt, or on an I/O error.
 pub fn open_snapshots(
     data_dir: &Path,
     reserve: DiskReserve,
@@ -224,12 +245,13 @@ pub fn open_snapshots(
     Ok(Arc::new(snapshots.with_reserve(reserve)))
 }
 
-/// The directory in which a state machine on disk keeps its files.
+/// The directory in which an on-disk state machine keeps its files.
 pub fn state_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(STATE)
 }
 
-/// Returns `bytes`, or the size of the file system divided by `divisor` if that is less.
+/// Caps a buffer of `bytes` at the file system's size divided by `divisor`; the cap is at least 1
+/// MiB.
 pub fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {
     match DiskSpace::at(directory) {
         Ok(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
@@ -246,10 +268,10 @@ fn files(directory: &Path) -> Result<OsFiles, StorageError> {
 /// How much space a node keeps free on the file systems of its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskReserve {
-    /// A twentieth of the file system, 256 MiB at most.
+    /// 5% of the file system, up to 256 MiB.
     #[default]
     Auto,
-    /// This number of bytes. With 0 nothing is checked, and the node ends when the disk is full.
+    /// This many bytes. With 0 nothing is checked, and the node fails when the disk is full.
     Bytes(u64),
 }
 
@@ -280,14 +302,14 @@ pub trait DiskSpaceSource: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If the system reports an error.
+    /// If the file system cannot be queried.
     fn disk_space(&self) -> io::Result<DiskSpace>;
 
     /// The file system of the state. The default is [`DiskSpaceSource::disk_space`].
     ///
     /// # Errors
     ///
-    /// If the system reports an error.
+    /// If the file system cannot be queried.
     fn state_disk_space(&self) -> io::Result<DiskSpace> {
         self.disk_space()
     }

@@ -1,4 +1,4 @@
-//! Why a node does not start.
+//! Startup errors.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use raft_net::InvalidAddress;
 use raft_net::socket::ListenAddress;
 use raft_storage::StorageError;
 
-/// Why a node does not start.
+/// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A setting is invalid.
@@ -31,8 +31,8 @@ pub enum StartError {
         /// The error of the operating system.
         error: io::Error,
     },
-    /// This member was in the cluster before, with another data directory. Its votes and acknowledged
-    /// entries are in that directory, not in this one (docs/rules.md, rule 13).
+    /// This member has run before with another data directory, which holds its votes and
+    /// acknowledged entries (docs/rules.md, rule 13).
     #[error(
         "member {member:x} was in the cluster before with the data directory {recorded:016x}, and \
          {directory} is empty: bring the old directory back, or remove the member and add it anew \
@@ -48,7 +48,7 @@ pub enum StartError {
         /// The member that reported this.
         responder: NodeId,
     },
-    /// The cluster that the node should join does not know it or cannot be reached.
+    /// The cluster to join does not know this node, or is unreachable.
     #[error("{0}")]
     Join(String),
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
@@ -67,7 +67,7 @@ pub enum StartError {
         /// The name of the setting that makes a node join.
         join_existing: &'static str,
     },
-    /// The operating system rejected threads or random numbers.
+    /// The operating system failed to provide threads or random numbers.
     #[error("{what}: {error}")]
     System {
         /// What failed.

@@ -13,25 +13,25 @@ use crate::error::StartError;
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A tokio runtime of one part of a node. When it is dropped, its threads stop in the background,
-/// since a drop must not block. [`OwnedRuntime::end`] waits until they have stopped and have freed
-/// what their tasks held.
+/// A tokio runtime that is owned by one part of a node. Dropping it stops its threads in the
+/// background, since a drop must not block. [`OwnedRuntime::end`] waits until they have exited and
+/// released their resources.
 #[derive(Debug)]
 pub struct OwnedRuntime(Option<Runtime>);
 
 impl OwnedRuntime {
-    /// Takes over a runtime.
+    /// Takes ownership of a runtime.
     pub fn new(runtime: Runtime) -> OwnedRuntime {
         OwnedRuntime(Some(runtime))
     }
 
-    /// The handle, to start tasks.
+    /// The handle for spawning tasks.
     pub fn handle(&self) -> &Handle {
         self.0.as_ref().expect("only `end` and `drop` take the runtime").handle()
     }
 
-    /// Cancels the tasks and waits for the threads, for five seconds at most. A process that exits
-    /// while one of its threads closes a database is aborted.
+    /// Cancels the tasks and waits up to five seconds for the threads. A process aborts if it exits
+    /// while one of its threads is closing a database.
     pub async fn end(mut self) {
         let (sender, ended) = oneshot::channel::<()>();
         let wait = move || {
@@ -66,14 +66,14 @@ impl Drop for OwnedRuntime {
 /// waking a second thread would cost more time than that thread would save.
 const CORES_PER_NET_THREAD: usize = 4;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
-/// find a free thread. The application may keep one for a task of its own.
+/// find a free thread. The application may occupy one permanently.
 const READ_THREADS: usize = 24;
 
-/// The threads of a node beside its workers: one pool for the transport and background tasks, one
-/// for slow reads.
+/// A node's threads other than its workers: one pool for the transport and background tasks, and
+/// one for slow reads.
 ///
-/// The transport looks up the host names of peers on its pool. If the name server does not answer,
-/// each lookup blocks a thread for ten seconds or more. So reads have their own pool.
+/// The transport resolves peer host names on its pool. If the DNS server does not respond, each
+/// lookup blocks a thread for ten seconds or more, so reads have a separate pool.
 pub struct NodeRuntime {
     net: OwnedRuntime,
     /// Only its blocking threads are used.
@@ -114,7 +114,11 @@ impl NodeRuntime {
         tokio::join!(self.net.end(), self.read_threads.end());
     }
 
-    /// Runs work that blocks, on a thread where it delays no other task.
+    /// Runs blocking work on a thread where it delays no other task.
+    ///
+    /// # Errors
+    ///
+    /// The error of `work`, or [`StartError::System`] if it panics.
     pub async fn blocking<T, E>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,

@@ -55,8 +55,8 @@ pub struct Settings {
     pub(crate) names: &'static SettingNames,
 }
 
-/// Creates a transport from the identity of the node, the receiver of its events, and the runtime
-/// for its tasks.
+/// Creates a transport from the node's identity, the sink for its events, and the runtime for its
+/// tasks.
 pub type TransportFactory =
     Box<dyn FnOnce(Identity, EventSink, &Handle) -> io::Result<Arc<dyn Transport>> + Send>;
 
@@ -68,7 +68,7 @@ pub(crate) enum LogLocation {
     Directory,
     /// In memory, like the snapshots.
     Memory,
-    /// In a store that the embedding program supplies.
+    /// In a custom store.
     Custom(Box<dyn LogStore>),
 }
 
@@ -177,11 +177,12 @@ impl Settings {
         matches!(self.log, LogLocation::Directory)
     }
 
-    /// Whether the node has no log yet, so that a start needs the list of initial members.
+    /// Whether the node has no log yet, so that starting it requires the initial members.
     ///
     /// # Errors
     ///
-    /// If the data directory cannot be read, or is empty although a new cluster is to be forced.
+    /// If the data directory cannot be read, or is empty although
+    /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) is set.
     pub fn needs_initial_members(&self) -> Result<bool, StartError> {
         let is_new = self.is_new()?;
         if is_new && self.forces_new_cluster {
@@ -219,7 +220,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Validates the initial members, and returns this member among them.
+    /// Validates the initial members, and returns this node's entry.
     pub(crate) fn own_initial_member(&self) -> Result<InitialMember, StartError> {
         let initial_members = self.all_initial_members();
         for initial_member in &initial_members {

@@ -1,8 +1,8 @@
-//! Compares the data of the members, to find damaged data.
+//! Detects corruption by comparing the members' data.
 //!
-//! A fault of a disk, of memory or of a program may change the data of one member without any
-//! error. Then clients read different values from different members. So the members compare hashes
-//! of their data at one revision, as in etcd:
+//! A disk fault, a memory fault or a bug can silently change one member's data, so that clients
+//! read different values from different members. As in etcd, the members therefore compare hashes
+//! of their data at one revision:
 //!
 //! ```text
 //!   the leader, on a timer                           every other member
@@ -12,11 +12,11 @@
 //!     that differ from the majority
 //! ```
 //!
-//! A member can do the same before it starts, and does not start if it differs.
+//! A member can run the same check at startup, and fails to start if its hash differs.
 //!
-//! The hash also depends on the last compaction. If that is not the same on two members, their
-//! hashes are not compared. So a member is left out if it compacts right then, is far behind or
-//! cannot be reached. The next comparison includes it.
+//! The hash also depends on the compact revision, so hashes with different compact revisions are
+//! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
+//! includes it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,21 +35,20 @@ use crate::error::Error;
 
 /// How long the other members may take to hash their data.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The same before a start, which must not wait long for a member that hangs.
+/// The hash timeout at startup, which must not wait long for a hung member.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a member that is asked for a hash waits to reach the applied index in the request.
+/// How long a member waits to reach the applied index in a hash request.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When the data of the members are compared. Each comparison reads all data on all members, so the
-/// default is never.
+/// When to check for corruption. Each check reads all data on all members, so the default is never.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionChecks {
-    /// Whether this member compares itself with the others before it starts.
+    /// Whether this member compares itself with the others at startup.
     pub at_start: bool,
-    /// How often this member compares all members while it leads.
+    /// How often this member compares all members while it is the leader.
     pub interval: Option<Duration>,
-    /// How often this member checks, while it leads, whether the history was compacted. If so, it
-    /// compares all members.
+    /// How often this member, while it is the leader, checks whether the history was compacted. If
+    /// so, it compares all members.
     pub compaction_check_interval: Option<Duration>,
 }
 
@@ -83,7 +82,7 @@ async fn check_regularly(client: Client, interval: Duration, is_for_compactions:
     }
 }
 
-/// Compares all members, and raises the alarm of those whose data are damaged.
+/// Compares all members, and raises an alarm for each corrupt one.
 async fn compare(client: &Client) -> Result<(), Error> {
     let inner = &client.inner;
     let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
@@ -120,8 +119,8 @@ pub struct Inconsistent {
     pub revision: i64,
 }
 
-/// Compares the data of a member with that of the others, before it starts. Returns `Some` if its
-/// data is corrupt, or if it is unknown whose is.
+/// Compares a member's data with that of the others at startup. Returns `Some` if its data is
+/// corrupt, or if the hashes differ and it is unknown which member is corrupt.
 ///
 /// # Errors
 ///
@@ -157,7 +156,7 @@ pub async fn find_inconsistency(
     Ok(None)
 }
 
-/// Hashes the data of this member for another one.
+/// Hashes this member's data at another member's request.
 ///
 /// # Errors
 ///
@@ -184,10 +183,10 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
 /// The hashes of all members. `None` if a member has no hash that is comparable with the others.
 type Hashes = BTreeMap<NodeId, Option<u32>>;
 
-/// The answers of other members that were asked for a hash.
+/// The other members' responses to a hash request.
 type Answers = JoinSet<(NodeId, Result<DataHash, DialError>)>;
 
-/// Asks all members except `member` to hash their data up to the revision of a view.
+/// Requests a hash up to the view's revision from all members except `member`.
 fn ask_others(
     runtime: &Handle,
     options: &Options,
@@ -208,7 +207,7 @@ fn ask_others(
     answers
 }
 
-/// The hashes of all members, from the own one and the answers of the others.
+/// Collects the hashes of all members: this member's and the others' responses.
 async fn hashes(member: NodeId, own: HashKv, mut others: Answers) -> Hashes {
     let mut hashes = Hashes::from([(member, Some(own.hash))]);
     // An error means that the node is stopping.
@@ -226,11 +225,11 @@ async fn hashes(member: NodeId, own: HashKv, mut others: Answers) -> Hashes {
     hashes
 }
 
-/// Stands for the damaged member if it is unknown which one that is, as in etcd.
+/// The member id reported when it is unknown which member is corrupt, as in etcd.
 const UNKNOWN: NodeId = NodeId(0);
 
-/// The members whose data are damaged: those that differ from the majority of all members. If
-/// hashes differ and no majority has the same one, this is [`UNKNOWN`].
+/// The corrupt members: those that differ from the majority of all members. If the hashes differ
+/// and no majority agrees, this is [`UNKNOWN`].
 fn damaged(hashes: &Hashes) -> Vec<NodeId> {
     let mut members: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
     for (member, hash) in hashes {
@@ -264,7 +263,7 @@ mod tests {
             (&[b, a, a], &[1]),
             (&[a, b, a, c, a], &[2, 4]),
             (&[a, b, a, None, a], &[2]),
-            // It is unknown which member is damaged.
+            // It is unknown which member is corrupt.
             (&[a, b], &[0]),
             (&[a, b, None], &[0]),
             (&[a, b, c], &[0]),

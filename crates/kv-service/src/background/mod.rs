@@ -1,5 +1,5 @@
-//! The jobs that a node runs by itself: publishing its name, automatic compaction, corruption checks
-//! and the disk space monitor. Each one acts through a [`Client`].
+//! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
+//! disk space monitor. Each one acts through a [`Client`].
 
 pub mod corruption;
 mod reclaim;
@@ -37,8 +37,7 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
     tracing::info!(name = attributes.name, "name and client URLs are published");
 }
 
-/// Runs the [`Compactor`] on a timer until the node has ended. It compacts while this node
-/// leads.
+/// Runs the [`Compactor`] on a timer until the node has ended. Only the leader compacts.
 pub async fn compact_automatically(client: Client, setting: AutoCompaction) {
     let began = Instant::now();
     let mut compactor = Compactor::new(setting);

@@ -1,4 +1,4 @@
-//! Decides when to defragment the state and when to take another snapshot, while disk space is short.
+//! Decides when to defragment the state and when to take a snapshot while disk space is low.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,13 @@ use tokio::task::JoinHandle;
 use crate::client::Client;
 use crate::error::Error;
 
-/// After failed attempts to defragment, the pause doubles from this value to [`LONGEST_PAUSE`].
+/// After failed defragmentations, the backoff doubles from this value to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// Defragments the state while clients are rejected for lack of space. Usually, only a compaction of
-/// the history makes space that can be freed. So there is an attempt right after each compaction.
-/// There are further attempts only after pauses, and only if much space can be freed.
+/// Defragments the state while writes are rejected for lack of space. Usually only a history
+/// compaction creates reclaimable space, so an attempt follows each one. Further attempts back off,
+/// and run only if they can reclaim a lot.
 pub struct AutoDefragmentation {
     /// The compact revision at the last attempt.
     last_compacted: Option<i64>,
@@ -40,7 +40,7 @@ impl AutoDefragmentation {
         if let Some(task) = self.running.take_if(|task| task.is_finished()) {
             match task.await {
                 Ok(Err(error)) => tracing::warn!(%error, "space not given back"),
-                // Views that are still in use may have kept some space, or the runtime is ending.
+                // Open views may have pinned some space, or the runtime is shutting down.
                 Ok(Ok(())) | Err(_) => self.backoff.slow_down(),
             }
             self.next = Some(Instant::now() + self.backoff.next_pause());
@@ -74,19 +74,19 @@ impl AutoDefragmentation {
     }
 }
 
-/// Whether at least a tenth of the state's files is unused, so that writing them again is worth it.
+/// Whether at least 10% of the state's files is garbage, so that rewriting them is worthwhile.
 fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
     let size = state.size_bytes();
     state.bytes_in_use(&view.row_counts()).is_ok_and(|in_use| in_use < size / 10 * 9)
 }
 
-/// While puts are rejected, the pause between two snapshots doubles, from the first value to
-/// [`LONGEST_PAUSE`].
+/// While puts are rejected, the backoff between snapshots doubles from this value to
+/// [`MAX_BACKOFF`].
 const FIRST_RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Takes another snapshot when space is short. The newest snapshot keeps files that the state has
-/// replaced since, and the log is purged only up to the snapshot. With enough space, snapshots
-/// depend only on how much was written.
+/// Takes extra snapshots when space is low. The newest snapshot pins files that the state has since
+/// replaced, and the log is purged only up to that snapshot. With enough space, snapshots depend
+/// only on how much was written.
 pub struct SnapshotRenewal {
     /// The largest free space since the last renewal, in bytes.
     most_free: u64,

@@ -11,9 +11,9 @@ use super::reclaim::{AutoDefragmentation, SnapshotRenewal};
 use crate::client::Client;
 use crate::space::{Disk, DiskThread, SpaceReport, allow_all_merges};
 
-/// The pause between two checks.
+/// The interval between checks.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The pause when the limits are near: a fast disk can fill within a second.
+/// The interval near the limits: a fast disk can fill within a second.
 const INTERVAL_NEAR_LIMIT: Duration = Duration::from_millis(50);
 /// How long to wait for the alarm to be raised or cleared before the next check. The command may
 /// still succeed later.
@@ -111,8 +111,8 @@ impl SpaceMonitor {
             self.defragmentation.begin_if_due(&self.client).await;
         }
         match request {
-            // This node applies nothing until the snapshot is installed, so it would get no
-            // answer.
+            // This node applies nothing until the snapshot is installed, so waiting for the result
+            // would block.
             Some(request) if needs_snapshot => {
                 let client = self.client.clone();
                 let change = async move { client.write(Operation::Alarm(request)).await };

@@ -1,5 +1,5 @@
-//! Users on a node: as whom a [`Client`] acts, the checks of its requests, and the calls that
-//! manage users and roles.
+//! Authentication and authorization: the identity of a [`Client`], the checks of its requests, and
+//! the calls that manage users and roles.
 //!
 //! ```text
 //!   write ─▶ authorize ─▶ the log ─▶ checked again by the state machine, which decides
@@ -22,16 +22,16 @@ use super::tokens::SimpleTokens;
 use super::{Client, Consistency};
 use crate::error::Error;
 
-/// How many requests may wait for this node to catch up before they are rejected. Anybody can send
-/// such requests, so they must be few among the 10,000 that may be open.
+/// The maximum number of requests that wait for this node to catch up before they are rejected.
+/// Anyone can send such requests, so they must take only a small share of the 10,000 in flight.
 const MAX_CATCHING_UP: usize = 1000;
 
 /// The settings of passwords and tokens. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthSettings {
-    /// The cost of the hashes of new passwords, from 4 to 31. Each step doubles the time of a login.
+    /// The bcrypt cost for new passwords, from 4 to 31. Each step doubles the time of a login.
     pub bcrypt_cost: u32,
-    /// This member forgets a simple token that was not used here for this time.
+    /// A simple token expires on this member if it is not used here for this long.
     pub token_ttl: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Default for AuthSettings {
     }
 }
 
-/// What a node knows about users, apart from the replicated state.
+/// A node's local, unreplicated authentication state.
 pub(crate) struct NodeAuth {
     pub passwords: Passwords,
     pub tokens: Arc<SimpleTokens>,
@@ -68,12 +68,12 @@ impl NodeAuth {
     }
 }
 
-/// As whom a client acts. The default is anonymous.
+/// The identity that a client acts as. The default is anonymous.
 #[derive(Default)]
 pub struct Identity {
     /// The user, or the node itself.
     pub caller: Caller,
-    /// The error for all requests about keys, if the token is not good enough for them.
+    /// The error for all requests on keys, if the token does not permit them.
     pub token_error: Option<AuthError>,
     /// Records the checks, if there is an audit log.
     pub auditor: Option<Arc<dyn Auditor>>,
@@ -86,7 +86,7 @@ impl Identity {
     }
 }
 
-/// Records what a client was allowed and rejected.
+/// Records which of a client's requests were allowed and which were denied.
 pub trait Auditor: Send + Sync {
     /// Records one check. `detail` describes a request that is not about keys, or is empty.
     fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>);
@@ -97,8 +97,8 @@ pub trait Auditor: Send + Sync {
 
 /// Users and roles.
 ///
-/// The client from a node may do everything. Permissions apply to
-/// the clients of etcd's API, and to those from [`Client::login`] and [`Client::as_user`].
+/// A node's own client may do everything. Permissions apply to clients of the etcd API, and to
+/// those from [`Client::login`] and [`Client::as_user`].
 ///
 /// ```no_run
 /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
@@ -121,20 +121,19 @@ pub trait Auditor: Send + Sync {
 ///
 /// Rejections are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
 impl Client {
-    /// A client with the permissions of a user, until that user gets another password.
+    /// A client with a user's permissions, valid until that user's password changes.
     pub async fn login(&self, user: &str, password: &str) -> Result<Client, Error> {
         Ok(self.with_identity(Identity::of(self.check_password(user, password, None).await?)))
     }
 
-    /// A client with the permissions of a user, without a check of the password. This needs the
-    /// role `root`.
+    /// A client with a user's permissions, without a password check. Requires the role `root`.
     pub async fn as_user(&self, user: &str) -> Result<Client, Error> {
         self.check(&[Need::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
         Ok(self.with_identity(Identity::of(caller)))
     }
 
-    /// Adds a user. Without a password, it can be used only with a client certificate.
+    /// Adds a user. A user without a password can authenticate only with a client certificate.
     pub async fn add_user(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
         let password_hash = match password {
             Some(password) => Some(self.hash_password(password).await?),
@@ -143,7 +142,7 @@ impl Client {
         self.change_auth(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
     }
 
-    /// Sets the password of a user, which ends all its logins.
+    /// Sets a user's password, which invalidates all of that user's tokens.
     pub async fn change_password(&self, user: &str, password: &str) -> Result<(), Error> {
         let password_hash = self.hash_password(password).await?;
         self.change_auth(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
@@ -154,12 +153,12 @@ impl Client {
         self.change_auth(AuthChange::AddRole { role: role.to_owned() }).await
     }
 
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     pub async fn grant_role(&self, user: &str, role: &str) -> Result<(), Error> {
         self.change_auth(AuthChange::GrantRole { user: user.into(), role: role.into() }).await
     }
 
-    /// Gives a role access to some keys.
+    /// Grants a role access to a range of keys.
     pub async fn grant_permission(
         &self,
         role: &str,
@@ -175,7 +174,7 @@ impl Client {
         self.change_auth(AuthChange::SetEnabled(true)).await
     }
 
-    /// Makes any change of users and roles, also those that delete and revoke.
+    /// Applies any change to users and roles, including deletions and revocations.
     pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
         self.write(Operation::Auth(change)).await.map(drop)
     }
@@ -199,7 +198,7 @@ impl Client {
         Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
     }
 
-    /// The roles of a user, in order. Users may ask about themselves.
+    /// A user's roles, in order. Users may query their own.
     pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
         let view = self.view(Consistency::Linearizable).await?;
         let is_own = self.identity.caller.name() == Some(user);
@@ -207,7 +206,7 @@ impl Client {
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
-    /// The permissions of a role. Users may ask about their own roles.
+    /// A role's permissions. Users may query their own roles.
     pub async fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, Error> {
         let view = self.view(Consistency::Linearizable).await?;
         let user = view.auth().user_of(&self.identity.caller).ok().flatten();
@@ -219,9 +218,9 @@ impl Client {
     }
 }
 
-/// Checks of requests. Those named `authorize…` are recorded in the audit log.
+/// Permission checks. Those named `authorize…` are recorded in the audit log.
 impl Client {
-    /// A client of the same node that acts as somebody else.
+    /// A client of the same node with another identity.
     pub fn with_identity(&self, identity: Identity) -> Client {
         Client { inner: Arc::clone(&self.inner), identity: Arc::new(identity) }
     }
@@ -231,17 +230,21 @@ impl Client {
         self.inner.auth.tokens.start();
     }
 
-    /// Checks a read on the view from which it is answered.
+    /// Authorizes a read against the view that serves it.
     pub(crate) fn authorize_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
         self.recorded(needs, "", self.check_on(view, needs))
     }
 
-    /// Checks a request that is not answered from a view.
+    /// Authorizes a request that is not served from a view.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::check`].
     pub async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
         self.recorded(needs, detail, self.check(needs).await)
     }
 
-    /// Checks a request of an operator that this node executes by itself.
+    /// Authorizes a maintenance request that this node executes locally.
     pub(crate) async fn authorize_root(&self, detail: &str) -> Result<(), Error> {
         if self.is_restricted() && self.has_leader() {
             self.ready().await?;
@@ -249,7 +252,7 @@ impl Client {
         self.authorize(&[Need::Root], detail).await
     }
 
-    /// Checks a write, so that one without permission does not reach the log.
+    /// Authorizes a write, so that an unauthorized one does not reach the log.
     pub(crate) async fn authorize_write(&self, operation: &Operation) -> Result<(), Error> {
         if !self.is_restricted() && self.identity.auditor.is_none() {
             return Ok(());
@@ -283,8 +286,12 @@ impl Client {
         outcome
     }
 
-    /// Checks a request on the latest state. Before it is rejected, this node catches up: the
+    /// Checks a request against the latest state. Before rejecting it, this node catches up: the
     /// permission may just have been granted through another member.
+    ///
+    /// # Errors
+    ///
+    /// An [`AuthError`] if the request is denied, or the errors of [`Client::catch_up`].
     pub async fn check(&self, needs: &[Need]) -> Result<(), Error> {
         if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
             return Ok(());
@@ -320,16 +327,20 @@ impl Client {
         self.identity.caller != Caller::Node && self.auth_status().is_enabled
     }
 
-    /// Waits until this node has applied what is committed, for a request that would be rejected
-    /// now. Without a leader it does not wait, so that operators can still look at a broken cluster.
-    /// Nor does it if too many requests wait already.
+    /// Waits until this node has applied everything committed, for a request that would otherwise
+    /// be rejected. Returns immediately if there is no leader, so that operators can still inspect
+    /// a broken cluster, or if too many requests are already waiting.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::ready`].
     pub async fn catch_up(&self) -> Result<(), Error> {
         let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
         if self.has_leader() { self.ready().await } else { Ok(()) }
     }
 }
 
-/// What the audit log says about an operation, apart from its keys.
+/// Describes an operation for the audit log, apart from its keys.
 fn detail(operation: &Operation) -> String {
     match operation {
         Operation::Auth(change) => change.to_string(),

@@ -15,21 +15,21 @@ use tokio::time::timeout;
 use super::Client;
 use crate::error::Error;
 
-/// How many backups a node sends at a time. Each has a thread for slow reads, and keeps the old
-/// data of its state on the disk.
+/// The maximum number of concurrent backups. Each occupies a slow-read thread, and pins old data on
+/// disk.
 pub(crate) const BACKUPS_AT_A_TIME: usize = 2;
-/// A backup ends if its reader takes no chunk for this time.
+/// A backup is aborted if its reader takes no chunk for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of a chunk, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How many chunks are prepared before they are read.
+/// How many chunks are buffered ahead of the reader.
 const QUEUE_LENGTH: usize = 8;
 const HASH_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
 
 type Chunk = Result<Bytes, Error>;
 
-/// A backup that is being read. Its chunks, one after the other, are a file in the format of
-/// `etcdctl snapshot save`. Dropping it cancels the backup.
+/// A backup stream. Its chunks, concatenated, are a file in the format of `etcdctl snapshot save`.
+/// Dropping it cancels the backup.
 pub struct Backup {
     chunks: mpsc::Receiver<Chunk>,
     remaining_bytes: u64,
@@ -58,15 +58,16 @@ impl Backup {
 }
 
 impl Client {
-    /// Begins a backup of the keys with their history, the leases, the users and the roles. It
-    /// returns when the backup is measured, which reads all data once. Reads and writes continue.
+    /// Starts a backup of the keys with their history, the leases, the users and the roles. Returns
+    /// once the backup's size is known, which takes one pass over all data. Reads and writes
+    /// continue.
     ///
-    /// The backup has all writes that were acknowledged before the call. But if this member reaches
-    /// no leader, it has only what this member has applied, and there is no error.
+    /// The backup includes all writes that were acknowledged before the call. If this member cannot
+    /// reach a leader, the backup includes only what it has applied, and there is no error.
     ///
     /// # Errors
     ///
-    /// [`Error::TooManyRequests`] while two other backups are read from this node; see [`Error`].
+    /// [`Error::TooManyRequests`] while this node is sending two other backups; see [`Error`].
     pub async fn backup(&self) -> Result<Backup, Error> {
         if self.has_leader()
             && let Err(error) = self.ready().await
@@ -98,7 +99,7 @@ impl Client {
     }
 }
 
-/// Sends the size of a backup, and then its chunks, until they have no receiver.
+/// Sends the size of a backup, then its chunks, until the receiver is dropped.
 fn write_backup(
     view: KvView,
     measured: oneshot::Sender<Result<u64, Error>>,
@@ -126,9 +127,9 @@ fn write_backup(
     }
 }
 
-/// Passes chunks on, until the reader is too slow.
+/// Forwards chunks until the reader is too slow.
 async fn forward(from: &mut mpsc::Receiver<Chunk>, to: &mpsc::Sender<Chunk>, limit: Duration) {
-    // The error needs its own room, since the queue is full at a timeout.
+    // Reserve a slot for the error, since the queue is full at a timeout.
     let Ok(room_for_error) = to.reserve().await else { return };
     while let Some(chunk) = from.recv().await {
         if timeout(limit, to.send(chunk)).await.is_err() {

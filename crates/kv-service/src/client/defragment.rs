@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 use super::Client;
 use crate::error::Error;
 
-/// During a defragmentation, the newest snapshot keeps the old files of the state on the disk.
-/// Another snapshot, which frees them, is taken each time the free space has shrunk by this many
-/// bytes.
+/// During a defragmentation, the newest snapshot pins the state's old files. A new snapshot, which
+/// releases them, is taken each time the free space has shrunk by this many bytes.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
 
 /// How long to wait for a snapshot. If it takes longer, the next one frees the space.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two checks whether the snapshot is complete.
+/// How often to poll whether the snapshot is complete.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Client {
@@ -66,14 +65,13 @@ impl Client {
         }
     }
 
-    /// Checks the disk, and returns how many bytes the store may use while it merges files of the
-    /// state.
+    /// Checks the disk, and returns how many bytes storage compactions may use.
     fn free_for_compactions(&self) -> u64 {
         self.inner.runtime.block_on(self.inner.space.check_now());
         self.inner.space.free_for_compactions()
     }
 
-    /// Takes a snapshot and waits for it. It replaces the previous snapshot, which keeps files that
+    /// Takes a snapshot and waits for it. It replaces the previous snapshot, which pins files that
     /// the state no longer uses.
     fn renew_snapshot(&self) {
         let replica = &self.inner.replica;

@@ -1,4 +1,4 @@
-//! Leases: the client's calls, the leader's clock, and the way of renewals to the leader.
+//! Leases: the client's calls, expiry on the leader, and forwarding renewals to the leader.
 //!
 //! ```text
 //!   follower                               leader
@@ -8,8 +8,8 @@
 //!                                                             proposes expired leases
 //! ```
 //!
-//! Grants and revocations are writes like any other. The rules for the time of leases are those of
-//! the [`LeaseKeeper`], which the simulator runs too.
+//! Grants and revocations are ordinary writes. The timing rules are in [`LeaseKeeper`], which the
+//! simulator runs too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,17 +33,18 @@ use super::{Client, Inner, Permit};
 use crate::calls::{self, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
 
-/// How many messages about leases may be on the way to the leader at a time. Requests that arrive
-/// meanwhile share the next message.
+/// The maximum number of lease batches in flight to the leader. Requests that arrive meanwhile
+/// share the next batch.
 const MAX_MESSAGES: usize = 4;
 
-/// How many requests may wait until they are sent to the leader.
+/// The maximum number of requests queued for the leader.
 const MAX_WAITING: usize = 100_000;
 
-/// How often a node that does not lead checks whether it has ended.
+/// How often a node that is not the leader checks whether it has ended.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// Measures the time of leases while this node leads, and queues requests for another leader.
+/// Tracks lease deadlines while this node is the leader, and otherwise queues requests for the
+/// leader.
 pub struct Leases {
     keeper: Arc<Mutex<LeaseKeeper>>,
     /// The start of the keeper's clock.
@@ -55,26 +56,26 @@ pub struct Leases {
     expired: AtomicU64,
 }
 
-/// A request that waits for the answer of the leader.
+/// A request that is waiting for the leader's reply.
 type Waiting = (LeaseRequest, oneshot::Sender<LeaseReply>);
 
 /// The requests that wait to be sent to the leader.
 pub type LeaseQueue = mpsc::Receiver<Waiting>;
 
-/// How many leases there are, and what happened to them.
+/// Lease statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseCounts {
     /// The leases that exist.
     pub existing: u64,
-    /// Those that were ever granted in this cluster.
+    /// The leases ever granted in this cluster.
     pub granted: u64,
-    /// How often this node renewed a lease while it led.
+    /// The renewals that this node served as the leader.
     pub renewed: u64,
-    /// The leases that expired while this node led.
+    /// The leases that expired while this node was the leader.
     pub expired: u64,
 }
 
-/// The time of a lease.
+/// The granted and the remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTime {
     /// The granted TTL.
@@ -111,9 +112,9 @@ impl Leases {
 
 /// Leases.
 impl Client {
-    /// Grants a lease with a new id. Keys are attached to it by
-    /// [`PutRequest::lease`](kv_statemachine::PutRequest::lease), and deleted when it ends. A TTL below the
-    /// minimum, which is one and a half election timeouts, is raised to that.
+    /// Grants a lease with a new id. Keys are attached with
+    /// [`PutRequest::lease`](kv_statemachine::PutRequest::lease), and deleted when the lease ends.
+    /// The TTL is raised to a minimum of 1.5 election timeouts.
     ///
     /// To renew the lease automatically, use [`Client::hold_lease`].
     ///
@@ -161,8 +162,7 @@ impl Client {
         }
     }
 
-    /// Renews a lease, so that its whole TTL begins again. Returns the TTL. `None` if there is no
-    /// such lease.
+    /// Renews a lease for its full TTL, and returns the TTL; `None` if there is no such lease.
     ///
     /// # Errors
     ///
@@ -201,7 +201,11 @@ impl Client {
         Ok(self.read_leases(None).await?.0)
     }
 
-    /// As [`Client::leases`], with a permit for a large read.
+    /// Like [`Client::leases`], with a permit for a large read.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn read_leases(&self, permit: Permit) -> Result<(Vec<i64>, Permit), Error> {
         let read = |view: &kv_statemachine::KvView| {
             view.leases().map(|lease| Ok(lease.map_err(storage_error)?.id)).collect()
@@ -209,7 +213,11 @@ impl Client {
         self.read_authorized(vec![Need::AllLeaseKeys], permit, read).await
     }
 
-    /// The keys of a lease in the state of this node.
+    /// The keys of a lease in this node's local state.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn read_lease_keys(
         &self,
         lease: i64,
@@ -228,7 +236,7 @@ impl Client {
         self.inner.leases.election_timeout
     }
 
-    /// What happened to leases, for metrics.
+    /// Lease statistics, for metrics.
     pub(crate) fn lease_counts(&self) -> LeaseCounts {
         let (view, leases) = (self.inner.reader.view(), &self.inner.leases);
         LeaseCounts {
@@ -239,11 +247,11 @@ impl Client {
         }
     }
 
-    /// Asks the leader, which may be this node, until there is an answer.
+    /// Sends a request to the leader, which may be this node, and retries until it is served.
     ///
-    /// An answer is discarded if it comes later than an election timeout after the request. A
-    /// client counts the TTL from the answer, but the next leader counts it from its election. So
-    /// after a late answer, the lease could end before the client expects it.
+    /// A reply that arrives more than an election timeout after the request is discarded. A client
+    /// counts the TTL from the reply, but the next leader counts it from its election, so after a
+    /// late reply the lease could expire earlier than the client expects.
     async fn ask_about_lease(&self, request: LeaseRequest) -> Result<Option<LeaseTime>, Error> {
         let (inner, began) = (&self.inner, Instant::now());
         loop {
@@ -283,8 +291,8 @@ impl Client {
         }
     }
 
-    /// Renews a lease by a command in the log, if the leader replied that this is necessary: for a
-    /// lease with a TTL above one minute. The next leader then knows when it was renewed.
+    /// Renews a lease through the log if the leader's reply requires it, as it does for a TTL above
+    /// one minute. The next leader then knows when the lease was renewed.
     async fn renew_by_log(&self, lease: i64, reply: LeaseReply) -> Result<LeaseReply, Error> {
         let LeaseReply::RenewByLog { ttl_seconds, granted_at } = reply else { return Ok(reply) };
         match self.write(Operation::RenewLease { lease, granted_at }).await {
@@ -303,14 +311,14 @@ fn storage_error(error: StorageError) -> Error {
 }
 
 impl Inner {
-    /// The term in which this node leads, if it does.
+    /// The term in which this node is the leader, if it is.
     pub fn leading_term(&self) -> Option<Term> {
         let leadership = *self.replica.leadership().borrow();
         (leadership.role == RoleName::Leader).then_some(leadership.term)
     }
 
-    /// Answers requests about the time of leases, if this node leads. One round of heartbeats
-    /// confirms all of them.
+    /// Serves a batch of lease requests if this node is the leader. One heartbeat round confirms
+    /// the whole batch.
     pub async fn handle_lease_requests(&self, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
         let leases = &self.leases;
         let retry = || vec![LeaseReply::Retry; requests.len()];
@@ -353,14 +361,14 @@ impl Inner {
     }
 }
 
-/// Starts the background tasks of a node that deal with leases.
+/// Starts the node's background tasks for leases.
 pub fn run(client: &Client, queue: LeaseQueue) {
     let runtime = &client.inner.runtime;
     runtime.spawn(send_to_leader(client.clone(), queue));
     runtime.spawn(keep_time(client.clone()));
 }
 
-/// Sends requests about leases to the leader, many in one message.
+/// Forwards lease requests to the leader in batches.
 async fn send_to_leader(client: Client, mut queue: LeaseQueue) {
     let permits = Arc::new(Semaphore::new(MAX_MESSAGES));
     let mut waiting = Vec::new();
@@ -430,9 +438,9 @@ async fn keep_time(client: Client) {
 
 async fn run_keeper(client: &Client, leading_term: Option<Term>) -> Result<Vec<Operation>, Error> {
     let inner = Arc::clone(&client.inner);
-    // The first run of a leader reads all leases, so it needs a thread that may block. It is none of
-    // those for slow reads, since leases must expire even if these are all busy. The lock is
-    // acquired on that thread, so that nobody holds it while waiting for the thread.
+    // A new leader's first run reads all leases, so it needs a blocking thread. It does not use the
+    // slow-read pool, since leases must expire even when that pool is busy. The lock is acquired on
+    // the thread, so that it is not held while waiting for one.
     let run = move || {
         let mut keeper = inner.leases.keeper.blocking_lock();
         let view = inner.reader.view();
@@ -442,8 +450,8 @@ async fn run_keeper(client: &Client, leading_term: Option<Term>) -> Result<Vec<O
     ran.unwrap_or(Ok(Vec::new())).map_err(storage_error)
 }
 
-/// Proposes operations at the same time, and waits for all of them. What fails is proposed again by
-/// a later run.
+/// Proposes operations concurrently, and waits for all of them. A later run proposes failed ones
+/// again.
 async fn propose(client: &Client, operations: Vec<Operation>) {
     let mut proposals = JoinSet::new();
     for operation in operations {
@@ -471,7 +479,7 @@ async fn propose(client: &Client, operations: Vec<Operation>) {
     while proposals.join_next().await.is_some() {}
 }
 
-/// A lease that is renewed as long as this value exists, and revoked when it is dropped.
+/// A guard that keeps a lease alive. Dropping it revokes the lease.
 ///
 /// ```no_run
 /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
@@ -493,7 +501,7 @@ pub struct HeldLease {
 }
 
 impl Client {
-    /// Grants a lease that renews itself until it is dropped. See [`HeldLease`].
+    /// Grants a lease and keeps it alive until the returned [`HeldLease`] is dropped.
     ///
     /// # Errors
     ///
@@ -538,7 +546,7 @@ impl HeldLease {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. The lease is not renewed any more in any case.
+    /// See [`Error`]. Renewals stop in any case.
     pub async fn revoke(mut self) -> Result<(), Error> {
         let Some(client) = self.client.take() else { return Ok(()) };
         match client.revoke_lease(self.id).await {
@@ -562,8 +570,8 @@ impl Drop for HeldLease {
     }
 }
 
-/// Renews a lease three times in its TTL. Returns when it may have ended. `renewed` is the time at
-/// which the last successful renewal was requested.
+/// Renews a lease three times per TTL, and returns when it may have ended. `renewed` is when the
+/// last successful renewal was requested.
 async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewed: Instant) {
     loop {
         let left = ttl.saturating_sub(renewed.elapsed());
@@ -590,7 +598,7 @@ mod tests {
 
     use super::*;
 
-    /// More than there are.
+    /// More than the pool has.
     const READ_THREADS: usize = 100;
 
     #[tokio::test]

@@ -1,8 +1,8 @@
-//! Locks and elections, with the same keys as etcd's Go package `concurrency`, so that clients of
-//! both exclude each other.
+//! Locks and elections. They use the same keys as etcd's Go package `concurrency`, so the two
+//! interoperate.
 //!
-//! To get a lock, a client creates a key below the name of the lock, attached to a lease. The
-//! oldest key has the lock. The others wait until all older keys are deleted. An election is a lock
+//! To acquire a lock, a client creates a key under the lock's name, attached to a lease. The oldest
+//! key holds the lock; the others wait until all older keys are deleted. An election is a lock
 //! whose keys have values.
 //!
 //! ```text
@@ -26,10 +26,10 @@ use raft_replica::Trace;
 use super::{Client, Consistency, HeldLease, Watch};
 use crate::error::Error;
 
-/// A lock, or the leadership after an election, for as long as this value exists.
+/// A guard for a lock, or for the leadership won in an election.
 ///
-/// Its lease renews itself. When this is dropped, the lease is revoked, and the client that has
-/// waited longest gets the lock.
+/// The guard keeps its lease alive. Dropping it revokes the lease, and the longest waiting client
+/// acquires the lock.
 pub struct HeldLock {
     client: Client,
     lock_key: LockKey,
@@ -37,8 +37,8 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    /// The key that has the lock. A transaction can compare its create revision with
-    /// [`HeldLock::create_revision`], and so write only while the lock is held.
+    /// The key that holds the lock. A transaction can compare its create revision with
+    /// [`HeldLock::create_revision`] to write only while the lock is held (fencing).
     pub fn key(&self) -> &Bytes {
         &self.lock_key.key
     }
@@ -53,7 +53,7 @@ impl HeldLock {
         self.lease.lost().await;
     }
 
-    /// Changes the value that others see: after an election, what the leader announces.
+    /// Changes the value that others see, such as what an elected leader proclaims.
     ///
     /// # Errors
     ///
@@ -62,7 +62,7 @@ impl HeldLock {
         self.client.set_value(&self.lock_key, self.lease.id(), value.into()).await.map(drop)
     }
 
-    /// Releases the lock, and waits until others can have it.
+    /// Releases the lock, and waits until others can acquire it.
     ///
     /// # Errors
     ///
@@ -72,7 +72,7 @@ impl HeldLock {
     }
 }
 
-/// A key that has a lock or waits for it.
+/// A key that holds a lock or waits for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockKey {
     /// The key: the name of the lock, then the lease's id.
@@ -83,8 +83,8 @@ pub struct LockKey {
     pub revision: i64,
 }
 
-/// Deletes the key when this is dropped, unless `lock_key` is `None`. So a client that no longer
-/// waits for a lock leaves no key behind.
+/// Deletes the key on drop, unless `lock_key` is `None`, so that a client that stops waiting for a
+/// lock leaves no key behind.
 struct DeleteOnDrop {
     client: Client,
     lock_key: Option<LockKey>,
@@ -105,7 +105,7 @@ impl Drop for DeleteOnDrop {
 
 /// Locks and elections.
 impl Client {
-    /// Waits for a lock. If the node fails, others can have it after `ttl`.
+    /// Acquires a lock. If the node fails, others can acquire it after `ttl`.
     ///
     /// ```no_run
     /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
@@ -125,8 +125,8 @@ impl Client {
         self.campaign(name, Bytes::new(), ttl).await
     }
 
-    /// Waits until this client is elected under a name. Others can see `value` from now on, until
-    /// the returned value is dropped.
+    /// Waits until this client is elected under a name. Others then see `value` until the guard is
+    /// dropped.
     ///
     /// # Errors
     ///
@@ -145,15 +145,14 @@ impl Client {
         Ok(HeldLock { client: self.clone(), lock_key, lease })
     }
 
-    /// Observes who is elected under a name: returns the current leader's key, and then each change
-    /// of the leader or of what it announces.
+    /// Observes an election: yields the current leader's key, then each change of the leader or of
+    /// its value.
     pub fn observe(&self, name: impl Into<Bytes>) -> ElectionObserver {
         ElectionObserver { client: self.clone(), keys: keys_below(&name.into()), watch: None }
     }
 
-    /// Creates a key below the name, and waits until it is the oldest one there, which has the
-    /// lock. Returns it with the revision of the store at that time. If the returned future is
-    /// dropped, the key is deleted.
+    /// Creates a key under the name, and waits until it is the oldest one and so holds the lock.
+    /// Returns the key and the store's revision at that time. Dropping the future deletes the key.
     ///
     /// # Errors
     ///
@@ -201,10 +200,10 @@ impl Client {
         Ok((lock_key, answer.revision))
     }
 
-    /// Waits until all keys below a name that are older than a revision are deleted.
+    /// Waits until all keys under a name that are older than a revision are deleted.
     async fn wait_for_older(&self, name: &Bytes, create_revision: i64) -> Result<(), Error> {
         loop {
-            // Wait only for the youngest of them, so that each deletion wakes one client.
+            // Watch only the newest of them, so that each deletion wakes one client.
             let request = RangeRequest {
                 limit: 1,
                 sort_order: SortOrder::Descend,
@@ -245,6 +244,10 @@ impl Client {
     }
 
     /// Deletes a key, unless it was already deleted. Returns the revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
         let range = KeyRange::single(lock_key.key.clone());
         let delete = RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
@@ -265,7 +268,11 @@ impl Client {
         self.txn(request, Consistency::Linearizable).await
     }
 
-    /// The key that is elected under a name, if there is one, with the revision of the store.
+    /// The store's revision, and the elected key among `keys` if there is one.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn elected(&self, keys: &KeyRange) -> Result<(i64, Option<KeyValue>), Error> {
         let request = RangeRequest {
             limit: 1,
@@ -287,8 +294,8 @@ pub struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    /// Waits for the next leader, or the next value of the current one. A leader that is replaced
-    /// before this reads its key is left out. This can be cancelled without loss.
+    /// Waits for the next leader, or the next value of the current one. Skips a leader that is
+    /// replaced before its key is read. This method is cancel safe.
     ///
     /// # Errors
     ///
@@ -297,7 +304,11 @@ impl ElectionObserver {
         Ok(self.next_with_revision().await?.1)
     }
 
-    /// As [`ElectionObserver::next`], with the revision of the store in which the key was found.
+    /// Like [`ElectionObserver::next`], but also returns the revision at which the key was found.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn next_with_revision(&mut self) -> Result<(i64, KeyValue), Error> {
         loop {
             let Some(watch) = &mut self.watch else {
@@ -340,13 +351,13 @@ impl ElectionObserver {
     }
 }
 
-/// The keys below a name.
+/// The keys under a name.
 pub fn keys_below(name: &Bytes) -> KeyRange {
     KeyRange::prefix([name.as_ref(), b"/"].concat())
 }
 
-/// The key of a lease below a name. The id is written in hexadecimal, a negative one with a minus
-/// sign, as Go does.
+/// The key for a lease under a name. The id is in hexadecimal, with a minus sign if it is negative,
+/// as in Go.
 fn key_of(name: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let id = format!("/{sign}{:x}", lease.unsigned_abs());

@@ -46,8 +46,7 @@ impl Client {
         Ok((added.ok_or(Error::Members(ChangeRejection::MemberNotFound))?, members))
     }
 
-    /// Removes a member permanently. The member then stops by itself. Returns the members that are
-    /// left.
+    /// Removes a member permanently; it then stops by itself. Returns the remaining members.
     ///
     /// # Errors
     ///
@@ -56,7 +55,7 @@ impl Client {
         Ok(self.change(MemberChange::Remove(id)).await?.members)
     }
 
-    /// Gives a vote to a learner that has caught up. Returns all members.
+    /// Promotes a learner that has caught up to a voter. Returns all members.
     ///
     /// # Errors
     ///
@@ -79,7 +78,7 @@ impl Client {
         Ok(self.change(MemberChange::Update { id, peer_urls }).await?.members)
     }
 
-    /// Transfers the leadership to another voter. Only the leader accepts this.
+    /// Transfers leadership to another voter. Only the leader accepts this.
     ///
     /// # Errors
     ///
@@ -126,8 +125,8 @@ impl Client {
             }
             MemberChange::Remove(id) | MemberChange::Promote(id) => format!("member {id:x}"),
         };
-        // The leader does not check the caller again. So this node must know all changes of users,
-        // even if it has no leader yet, or authentication seems to be disabled.
+        // The leader does not check the caller again, so this node must first apply all changes to
+        // users. Otherwise, before it has a leader, authentication could appear to be disabled.
         if self.identity.caller != Caller::Node {
             self.ready().await?;
         }

@@ -1,4 +1,4 @@
-//! The client of a node, within the same process. The gRPC services use it too.
+//! A node's in-process client. The gRPC services use it too.
 //!
 //! ```text
 //!   put ─▶ prepare_write ─▶ execute_write ─▶ NodeHandle::write ─▶ ReplicaHandle::write
@@ -62,10 +62,10 @@ pub use watch::{NodeWatchStream, StreamItem, Watch};
 use auth::NodeAuth;
 use leases::{LeaseQueue, Leases};
 
-/// How many writes are measured at a time, on the threads for slow reads. Measuring determines how
-/// many bytes a write would read and write.
+/// How many writes are measured concurrently, on the slow-read pool. Measuring determines how many
+/// bytes a write would read and write.
 const MEASURED_AT_A_TIME: usize = 4;
-/// How many hashes are computed at a time, on the same threads.
+/// How many hashes are computed concurrently, on the same pool.
 const HASHED_AT_A_TIME: usize = 4;
 /// How often [`Client::compact`] checks whether a physical compaction is finished.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
@@ -76,7 +76,7 @@ pub enum Consistency {
     /// It includes every write that was acknowledged, on any node, before the read began.
     #[default]
     Linearizable,
-    /// It is the local state of this node, which may be behind.
+    /// It is this node's local state, which may be stale.
     Serializable,
 }
 
@@ -98,12 +98,12 @@ impl Default for ClientLimits {
     }
 }
 
-/// The header of each answer.
+/// The header of each response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The id of the cluster.
     pub cluster: u64,
-    /// The node that answers.
+    /// The responding node.
     pub member: NodeId,
     /// The current term of that node.
     pub term: Term,
@@ -120,7 +120,7 @@ pub struct NodeStatus {
     pub leader: Option<NodeId>,
     /// The commit index, as far as this node knows it.
     pub commit: Index,
-    /// The last entry that is applied.
+    /// The applied index.
     pub applied: Index,
     /// The latest revision of the store.
     pub revision: i64,
@@ -140,16 +140,16 @@ pub struct NodeStatus {
     pub free_bytes: Option<u64>,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
-    /// The number of requests that wait for an answer.
+    /// The number of requests in flight.
     pub waiting: u64,
-    /// How many leases there are, and what happened to them.
+    /// Lease statistics.
     pub leases: LeaseCounts,
     /// The watches of this node.
     pub watches: WatchCounts,
 }
 
 impl NodeStatus {
-    /// Whether the node is a member without a vote.
+    /// Whether the node is a learner, a non-voting member.
     pub fn is_learner(&self) -> bool {
         self.role == RoleName::Learner
     }
@@ -280,7 +280,7 @@ pub type Permit = Option<OwnedSemaphorePermit>;
 /// A range that can be read without waiting for a leader.
 pub struct PreparedRange {
     request: RangeRequest,
-    /// The answer, if it was cheap to read.
+    /// The response, if it was cheap to read.
     answer: Option<RangeResponse>,
 }
 
@@ -295,20 +295,20 @@ impl PreparedRange {
 /// waiting for a leader.
 pub struct PreparedOperation {
     operation: Operation,
-    /// The size of the existing values that it writes again (`ignore_value`), in bytes.
+    /// The size of the existing values that it rewrites (`ignore_value`), in bytes.
     rewritten_bytes: u64,
-    /// How much it reads for its answer.
+    /// How much it reads for its response.
     pub read_size: ReadSize,
 }
 
-/// How much a write or a transaction reads for its answer.
+/// How much a write or a transaction reads for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadSize {
-    /// Little.
+    /// A small amount.
     Small,
-    /// Perhaps much. It also writes, so it still has to wait for the leader.
+    /// Possibly a lot. It also writes, so it still has to wait for the leader.
     LargeWithWrites,
-    /// Perhaps much. It writes nothing, so it waits for no other node.
+    /// Possibly a lot. It writes nothing, so it waits for no other node.
     LargeReadOnly,
 }
 
@@ -399,6 +399,10 @@ impl Client {
     }
 
     /// Checks and measures a deletion.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn prepare_deletion(
         &self,
         request: DeleteRangeRequest,
@@ -407,7 +411,11 @@ impl Client {
         self.prepare_write(Operation::DeleteRange(request)).await
     }
 
-    /// Executes a deletion.
+    /// Executes a prepared deletion.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn execute_deletion(
         &self,
         deletion: PreparedOperation,
@@ -418,8 +426,12 @@ impl Client {
         }
     }
 
-    /// Checks a transaction. One that writes is measured. One that only reads waits until this
-    /// node can read it.
+    /// Checks a transaction. Measures it if it writes, and otherwise waits until this node can
+    /// serve the read.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn prepare_txn(
         &self,
         request: TxnRequest,
@@ -436,7 +448,11 @@ impl Client {
         Ok(PreparedOperation { operation, rewritten_bytes: 0, read_size })
     }
 
-    /// Executes a transaction.
+    /// Executes a prepared transaction.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn execute_txn(
         &self,
         txn: PreparedOperation,
@@ -458,9 +474,9 @@ impl Client {
         self.execute_write(self.prepare_write(operation).await?).await
     }
 
-    /// Measures how much a write would read and write, if that may be much. A write that would
-    /// cost too much or have too large an answer is rejected here. In the log it would be too late:
-    /// every replica would read as much just to reject it.
+    /// Measures how much a potentially large write would read and write, and rejects it if it costs
+    /// too much or its response is too large. Once it is in the log, every replica would do that
+    /// much reading just to reject it.
     async fn prepare_write(&self, operation: Operation) -> Result<PreparedOperation, Error> {
         self.authorize_write(&operation).await?;
         if !self.inner.reader.must_measure(&operation) {
@@ -485,8 +501,8 @@ impl Client {
         if write.rewritten_bytes == 0 {
             return self.propose(write).await;
         }
-        // A small log entry may write much. The free disk space shows that only after the
-        // entry is applied, so the bytes of all such writes in progress are limited.
+        // A small log entry can write a lot. The free disk space reflects that only after the entry
+        // is applied, so the total bytes of such writes in flight are limited.
         let bytes = write.rewritten_bytes as u32;
         let permits = Arc::clone(&self.inner.permits.rewrite).acquire_many_owned(bytes).await;
         let permits = permits.map_err(|_closed| Error::Stopped)?;
@@ -564,8 +580,8 @@ impl Client {
         self.hash_view(self.inner.reader.view(), revision).await
     }
 
-    /// The same for a view. It ends early if the caller is gone or the node stops, since it may
-    /// take minutes.
+    /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
+    /// stops.
     pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
         let permit = Arc::clone(&self.inner.permits.hash).acquire_owned().await;
         let permit = permit.map_err(|_closed| Error::Stopped)?;
@@ -595,6 +611,10 @@ impl Client {
     }
 
     /// Waits until a range can be read, and reads it if that is cheap.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn prepare_range(
         &self,
         request: RangeRequest,
@@ -606,8 +626,8 @@ impl Client {
         let answer = if request.range.is_single() && request.revision <= 0 {
             Some(view.range(&request)?)
         } else {
-            // Even a scan that finds few keys may pass over many deleted ones, so it must not
-            // run on a thread that serves connections.
+            // Even a scan that finds few keys may skip many tombstones, so it must not run on a
+            // thread that serves connections.
             let request = request.clone();
             self.read(view, move |view| Ok(view.range_if_small(&request)?)).await?
         };
@@ -615,6 +635,10 @@ impl Client {
     }
 
     /// Reads a prepared range.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn read_range(
         &self,
         range: PreparedRange,
@@ -638,7 +662,7 @@ impl Client {
         Ok(self.inner.reader.view())
     }
 
-    /// As [`Client::read_latest`], if the caller has what the read needs in that state.
+    /// Like [`Client::read_latest`], but first authorizes the read against that state.
     pub(crate) async fn read_authorized<T: Send + 'static>(
         &self,
         needs: Vec<Need>,
@@ -650,8 +674,12 @@ impl Client {
         self.read_latest(permit, read).await
     }
 
-    /// Reads the latest state on a thread for slow reads. The thread holds the permit until it
-    /// has read, even if the caller is gone.
+    /// Reads the latest state on the slow-read pool. The thread holds the permit until the read
+    /// finishes, even if the caller is gone.
+    ///
+    /// # Errors
+    ///
+    /// The error of `read`, or [`Error::Stopped`].
     pub async fn read_latest<T: Send + 'static>(
         &self,
         permit: Permit,
@@ -665,7 +693,7 @@ impl Client {
         .await
     }
 
-    /// Reads on a thread for slow reads.
+    /// Reads on the slow-read pool.
     async fn read<T: Send + 'static>(
         &self,
         view: KvView,
@@ -688,7 +716,7 @@ impl Client {
         self.view(Consistency::Linearizable).await.map(|_| ())
     }
 
-    /// The header of an answer.
+    /// The header for a response.
     pub fn header(&self) -> Header {
         let term = self.inner.replica.leadership().borrow().term;
         self.header_in(term)
@@ -741,7 +769,7 @@ impl Client {
         transport.map(|transport| transport.counts()).unwrap_or_default()
     }
 
-    /// How many connections to the peer port broke or brought no valid call; 0 without gRPC.
+    /// How many connections to the peer port broke or made no valid call; 0 without gRPC.
     pub fn peer_connections_broken(&self) -> u64 {
         let transport = self.inner.handle.transport.upgrade();
         transport.map(|transport| transport.connections_broken()).unwrap_or_default()
@@ -753,11 +781,11 @@ impl Client {
         let _ = self.inner.encode_status.set(Box::new(encode));
     }
 
-    /// Asks another member for the status that it encodes by [`Client::report_status`].
+    /// Fetches another member's status, as encoded by its [`Client::report_status`].
     ///
     /// # Errors
     ///
-    /// If there is no connection to it, or no answer within the limit.
+    /// If there is no connection to the member, or no response within the timeout.
     pub async fn ask_status(&self, member: NodeId, limit: Duration) -> Result<Bytes, DialError> {
         match self.inner.handle.transport.upgrade() {
             Some(transport) => calls::ask_status(&transport, member, limit).await,

@@ -1,4 +1,5 @@
-//! Hashes and checks passwords. Each takes about 50 ms of CPU time, and anybody can ask for a check.
+//! Hashes and verifies passwords. Each takes about 50 ms of CPU time, and anyone can attempt a
+//! login.
 //!
 //! ```text
 //!   login ─▶ queue of its address and user ─▶ queue of its address ─▶ a free thread
@@ -26,8 +27,8 @@ use crate::error::Error;
 const MAX_PASSWORD_BYTES: usize = 72;
 /// How many logins from one address may be in progress.
 const MAX_LOGINS: usize = 1000;
-/// After this many wrong passwords in a row, the next login waits for [`FIRST_PAUSE`]. Each further
-/// wrong password doubles that, up to [`MAX_PAUSE`].
+/// After this many consecutive wrong passwords, the next login waits for [`INITIAL_BACKOFF`]. Each
+/// further failure doubles the backoff, up to [`MAX_BACKOFF`].
 const FREE_FAILURES: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(3);
@@ -62,6 +63,10 @@ impl Passwords {
 
 impl Client {
     /// Hashes a new password.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::PasswordTooLong`] above 72 bytes; see [`Error`].
     pub async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthError::PasswordTooLong.into());
@@ -73,7 +78,12 @@ impl Client {
         hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    /// Checks the password of a login from an address, and returns who has logged in.
+    /// Verifies the password of a login from an address, and returns the caller.
+    ///
+    /// # Errors
+    ///
+    /// An [`AuthError`] if the login fails, [`Error::TooManyRequests`] if it is throttled; see
+    /// [`Error`].
     pub async fn check_password(
         &self,
         name: &str,
@@ -89,7 +99,8 @@ impl Client {
         let arrived = Instant::now();
         let mut failures = of_user.lock().await;
         let pause = failures.pause(Instant::now());
-        // Otherwise the pauses would add up, and a few guesses would lock the user out for long.
+        // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
+        // time.
         if !pause.is_zero() && arrived.elapsed() > MAX_PAUSE {
             return Err(Error::TooManyRequests);
         }
@@ -127,8 +138,8 @@ impl Client {
     }
 }
 
-/// Compares a password with a hash. It takes as long without one, so that the time does not reveal
-/// which users exist.
+/// Verifies a password against a hash. It takes just as long without a hash, so that timing does
+/// not reveal which users exist.
 fn verify(password: &str, hash: Result<Bytes, AuthError>, cost: u32) -> Result<(), AuthError> {
     let text = hash.as_ref().ok().and_then(|hash| str::from_utf8(hash).ok());
     match text.and_then(|hash| bcrypt::verify(password, hash).ok()) {
@@ -139,8 +150,7 @@ fn verify(password: &str, hash: Result<Bytes, AuthError>, cost: u32) -> Result<(
     Err(hash.err().unwrap_or(AuthError::LoginFailed))
 }
 
-/// The address to which limits apply. With IPv6, one machine usually has all addresses that share
-/// the first 64 bits.
+/// The address that rate limits apply to. With IPv6, one machine usually has a whole /64.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -148,7 +158,7 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Wrong passwords in a row.
+/// Consecutive wrong passwords.
 #[derive(Default)]
 struct Failures {
     count: u32,
@@ -171,7 +181,7 @@ impl Failures {
     }
 }
 
-/// Logins wait for this lock in the order of their arrival.
+/// Logins wait for this lock in FIFO order.
 type Queue = Arc<Mutex<Failures>>;
 
 /// A queue for each key. Those without logins and recent failures are removed.

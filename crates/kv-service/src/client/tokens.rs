@@ -1,8 +1,8 @@
 //! Simple tokens: `SECRET.INDEX`, a random secret and the index of an entry in the log.
 //!
-//! That entry tells all members the user and the hash of the secret. So a token is valid on each
-//! member, and no disk contains one. The members keep tokens in memory only. After a restart or the
-//! installation of a snapshot, a member answers `invalid auth token`, and clients log in again.
+//! That entry gives all members the user and the hash of the secret. So a token is valid on every
+//! member, and is never stored on disk. Members keep tokens in memory only: after a restart or a
+//! snapshot installation, a member responds with `invalid auth token`, and clients log in again.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -43,8 +43,8 @@ impl SimpleTokens {
         SimpleTokens { ttl, known: Mutex::new(None) }
     }
 
-    /// Accepts logins from now on. To be called when the node has caught up after its start. Until
-    /// then it applies old entries again, whose tokens may have expired long ago.
+    /// Accepts logins from now on. Call this once the node has caught up after startup. Until then
+    /// it replays old entries, whose tokens may have expired long ago.
     pub fn start(&self) {
         self.lock()
             .get_or_insert_with(|| Known { tokens: BTreeMap::new(), cleaned: Instant::now() });
@@ -64,7 +64,7 @@ impl SimpleTokens {
         tokens.insert(index, Token { caller: caller.clone(), hash: hash.to_vec(), used: now });
     }
 
-    /// Finds a token, and begins its TTL again.
+    /// Finds a token, and resets its TTL.
     fn find(&self, index: Index, secret: &str, now: Instant) -> Option<Caller> {
         let hash = hash(secret);
         let mut known = self.lock();
@@ -81,9 +81,13 @@ impl SimpleTokens {
 }
 
 impl Client {
-    /// Makes a token for a caller whose password was checked.
+    /// Issues a token for a caller whose password was verified.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
     pub async fn issue_simple_token(&self, caller: Caller) -> Result<String, Error> {
-        // The check of the password has made the node catch up.
+        // Verifying the password has made the node catch up.
         self.inner.auth.tokens.start();
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|error| Error::Storage(error.to_string()))?;
@@ -95,7 +99,11 @@ impl Client {
         }
     }
 
-    /// The caller for whom a token was made.
+    /// The caller that a token was issued to.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthError::InvalidToken`] if the token is unknown, expired or revoked; see [`Error`].
     pub async fn verify_simple_token(&self, token: &str) -> Result<Caller, Error> {
         let (secret, index) = token.split_once('.').ok_or(AuthError::InvalidToken)?;
         let index = Index(index.parse().map_err(|_| AuthError::InvalidToken)?);

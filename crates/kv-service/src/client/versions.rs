@@ -6,9 +6,8 @@
 //!   data              3               the newest of all commands that were applied
 //! ```
 //!
-//! An upgrade writes nothing. The version of the data rises only when a newer command is used for
-//! the first time, so until then each member can go back to the older release (docs/upgrades.md,
-//! ADR 22).
+//! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
+//! until then each member can be downgraded (docs/upgrades.md, ADR 22).
 
 use kv_statemachine::Operation;
 use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};

@@ -1,7 +1,7 @@
 //! Watches on a node.
 //!
-//! One thread gives new changes to all watchers. The streams of watchers read older changes
-//! themselves, on the threads for slow reads. See [`kv_statemachine::watch`].
+//! One thread fans new changes out to all watchers. Watch streams read older changes themselves, on
+//! the slow-read pool. See [`kv_statemachine::watch`].
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -27,15 +27,15 @@ pub(crate) const HISTORY_READERS: usize = 4;
 
 /// If the watch thread finds at least this many new revisions at once, the store is busy.
 const BUSY_REVISIONS: i64 = 8;
-/// Then the thread pauses for this time, so that more events share one read and one message.
+/// While the store is busy, the thread waits this long to batch more events into one read and one
+/// message.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
-/// It returns each change once, in order. It continues until the node stops, the changes that it
-/// needs are compacted, or its user loses the permission; then it returns the error, and ends. A
-/// watch that is read slowly delays nothing else. If it needs older changes, it reads them from the
-/// store.
+/// A watch yields each change once, in order. If the node stops, the changes it needs are
+/// compacted, or its user loses permission, it yields the error and ends. A slow consumer delays
+/// nothing else: a watch that falls behind reads older changes from the store.
 ///
 /// To continue on another node, first read all events of the last revision here, since one revision
 /// can have several. Then start there at the revision after it.
@@ -88,7 +88,7 @@ impl Client {
 }
 
 impl Watch {
-    /// The next event. `None` after an error. This can be cancelled without loss.
+    /// The next event; `None` after an error. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -151,7 +151,11 @@ pub enum StreamItem {
 }
 
 impl NodeWatchStream {
-    /// As [`WatchStream::add`], if the client may read the keys.
+    /// Like [`WatchStream::add`], if the client may read the keys.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::watch`].
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
         let need = Need::Keys(Access::Read, request.range.clone());
         self.client.authorize_on(&self.client.inner.reader.view(), &[need])?;
@@ -172,8 +176,8 @@ impl NodeWatchStream {
             while update.is_pending() && self.auth_changed.as_mut().poll(context).is_ready() {
                 self.auth_changed = self.client.auth_changed();
             }
-            // This comes after the update was taken, so it sees each withdrawal of a permission
-            // that is before the update's events in the log.
+            // This runs after the update was taken, so it sees every revocation that precedes the
+            // update's events in the log.
             self.end_denied_watchers()?;
             match update {
                 Poll::Ready(
@@ -243,8 +247,8 @@ async fn read_history(client: Client, history: HistoryReader) -> Result<(), Erro
     reading.await.unwrap_or(Err(Error::Stopped))
 }
 
-/// Gives new changes to the watchers of a store, on its own thread, until the token is cancelled or
-/// `ended` is ready. Then all watches end. The store's watch hub has the list of watchers, and
+/// Fans new changes out to a store's watchers, on a dedicated thread, until the token is cancelled
+/// or `ended` is ready. Then all watches end. The store's watch hub has the list of watchers, and
 /// wakes the thread when there are new changes.
 pub(crate) fn distribute_changes(
     reader: KvReader,
@@ -273,7 +277,7 @@ pub(crate) fn distribute_changes(
             let distributed = hub.distribute(&view);
             let is_busy = view.revision() - revision >= BUSY_REVISIONS;
             revision = view.revision();
-            // The view must be gone before the thread waits, since it keeps old data on the disk.
+            // Drop the view before waiting, since it pins old data on disk.
             drop(view);
             match distributed {
                 // There are more changes.

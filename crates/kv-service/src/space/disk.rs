@@ -1,8 +1,9 @@
 //! The disk that the data directory is on: how much space is free, and the ballast, a file that
 //! reserves space for the node's own writes.
 //!
-//! To free the space of deleted data, the store merges files of the state: it writes new files
-//! without that data, and then deletes the old ones. So a merge needs space before it frees any.
+//! The storage engine frees the space of deleted data by compacting its files: it writes new files
+//! without that data, then deletes the old ones. So such a storage compaction needs space before it
+//! frees any.
 
 use std::fmt::Display;
 use std::fs;
@@ -34,30 +35,29 @@ pub struct SpaceReport {
     pub disk_space: Option<DiskSpace>,
     /// The reserve on that file system, in bytes.
     pub reserve: u64,
-    /// How many bytes merges of the state's files and one deletion may need there before they free
-    /// any.
+    /// The temporary space that storage compactions and one deletion may need there, in bytes.
     pub temporary: u64,
-    /// How many bytes merges and deletions may use on the file system of the state; `None` if not
-    /// limited.
+    /// How many bytes storage compactions and deletions may use on the state's file system; `None`
+    /// if unlimited.
     pub free_for_state: Option<u64>,
-    /// How many of these bytes merges may need.
+    /// How many of these bytes storage compactions may need.
     pub merging: u64,
 }
 
-/// Deleted data is written again as history (old versions, which a compaction removes later), and
-/// once more when the history is merged.
+/// Deleted data is written again as history (old versions, which a history compaction removes
+/// later), and once more by a storage compaction.
 const WRITES_PER_DELETED_BYTE: u64 = 2;
 
 impl SpaceReport {
-    /// How many bytes may be deleted; `None` if there is enough space for any deletion. The space
-    /// that merges need is left to them, because without merges deleted data would never be freed.
+    /// How many bytes may be deleted; `None` if any deletion fits. This leaves room for storage
+    /// compactions, without which deleted data would never be freed.
     pub fn free_for_deletions(&self) -> Option<u64> {
         let bytes =
             self.free_for_compactions().saturating_sub(self.merging) / WRITES_PER_DELETED_BYTE;
         Some(bytes).filter(|bytes| *bytes < MAX_TOUCHED_BYTES)
     }
 
-    /// How many bytes merges may use.
+    /// How many bytes storage compactions may use.
     pub fn free_for_compactions(&self) -> u64 {
         self.free_for_state.unwrap_or(u64::MAX)
     }
@@ -92,7 +92,7 @@ impl Disk {
         Disk { reserve, source, ballast, last_failure: None }
     }
 
-    /// Measures the free space, limits the merges of the state to it, and deletes or creates the
+    /// Measures the free space, limits storage compactions to it, and deletes or creates the
     /// ballast. `deletable` is how many bytes clients could delete.
     pub(crate) fn check(&mut self, state: &dyn StateStore, deletable: u64) -> SpaceReport {
         let spaces =
@@ -143,9 +143,9 @@ impl Disk {
         self.source.disk_space().ok().map(|disk_space| disk_space.total_bytes)
     }
 
-    /// Deletes the ballast if the disk is nearly full. To be called before log and state are
-    /// opened, since that may need the space. Never creates a ballast, since the directory may turn
-    /// out to belong to another node.
+    /// Deletes the ballast if the disk is nearly full. Call this before opening the log and the
+    /// state, which may need the space. Never creates a ballast, since the directory may turn out
+    /// to belong to another node.
     fn free_space_for_opening(&mut self) {
         let Ok(disk_space) = self.source.disk_space() else { return };
         if self.is_nearly_full(disk_space)
@@ -203,8 +203,8 @@ impl Disk {
     }
 }
 
-/// Removes the limit on merges, for a state whose disk is unknown. A failure is retried at the next
-/// check.
+/// Removes the limit on storage compactions, for a state whose disk is unknown. A failure is
+/// retried at the next check.
 pub fn allow_all_merges(state: &dyn StateStore) {
     let _ = state.keep_compactions_within(u64::MAX);
 }
@@ -223,8 +223,8 @@ impl DiskThread {
 
 const BALLAST: &str = "ballast";
 
-/// A file in the data directory that reserves disk space and has no contents. It may be deleted at any
-/// time, also by hand.
+/// A file in the data directory that only reserves disk space. It is safe to delete at any time,
+/// even by hand.
 pub struct Ballast {
     directory: PathBuf,
 }
@@ -368,7 +368,7 @@ mod tests {
         let mut space =
             SpaceReport { free_for_state: Some(1000), merging: 300, ..SpaceReport::default() };
         while let Some(bytes @ 1..) = space.free_for_deletions() {
-            // The deleted data is written as history, which merges must write again.
+            // The deleted data is written as history, which compactions must rewrite.
             space.free_for_state = space.free_for_state.map(|free| free - bytes);
             space.merging += bytes;
         }

@@ -10,8 +10,8 @@ use super::disk::SpaceReport;
 /// The atomics below have this value if a number is unknown or not limited.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Checks each put against the result of the last space check, which the
-/// space monitor stores here. This costs two atomic operations.
+/// Checks each put against the result of the last space check, which the space monitor stores here.
+/// This costs two atomic operations.
 #[derive(Debug)]
 pub struct SpaceLimiter {
     rejects_puts: AtomicBool,
@@ -23,11 +23,11 @@ pub struct SpaceLimiter {
     rejected: AtomicU64,
     /// The free space on the disk at the last check, in bytes.
     free: AtomicU64,
-    /// How many of these bytes the store may use while it merges files of the state.
+    /// How many of these bytes storage compactions may use.
     free_for_compactions: AtomicU64,
     /// Whether this node needs a snapshot that does not fit on the disk.
     lacks_space_for_snapshot: AtomicBool,
-    /// Wakes the monitor for a check before its pause ends.
+    /// Wakes the monitor for an early check.
     request: Notify,
     /// How many checks have begun.
     begun: AtomicU64,
@@ -104,7 +104,7 @@ impl SpaceLimiter {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != UNKNOWN)
     }
 
-    /// How many bytes merges could use at the last check.
+    /// How many bytes storage compactions could use at the last check.
     pub fn free_for_compactions(&self) -> u64 {
         self.free_for_compactions.load(Ordering::Relaxed)
     }
@@ -141,7 +141,7 @@ impl SpaceLimiter {
         self.finished.send_replace(u64::MAX);
     }
 
-    /// Waits until a check is wanted before the monitor's pause ends.
+    /// Waits until an early check is requested.
     pub async fn check_requested(&self) {
         self.request.notified().await;
     }

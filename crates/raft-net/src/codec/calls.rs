@@ -1,5 +1,4 @@
-//! Converts the messages of the handshake and the requests about members to the generated types
-//! and back.
+//! Converts handshake messages and membership requests to and from the generated types.
 
 use proto::balsa::raft::v1 as wire;
 use raft_core::{Incarnation, NodeId};
@@ -31,8 +30,8 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     }
 }
 
-/// Another protocol version may have other lanes. If the handshake will reject that version, an
-/// unknown lane is no error here.
+/// Another protocol version may have other lanes. An unknown lane is not an error here if the
+/// handshake will reject that version.
 pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, DecodeError> {
     let hello = required(hello, "the hello message")?;
     let lane = match hello.lane() {
@@ -97,7 +96,7 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
     wire::Rejection { reason: reason.into(), expected, found }
 }
 
-/// The rejection from the view of the rejected node: `expected` and `found` are exchanged where both
+/// The rejection as the rejected node sees it: `expected` and `found` are swapped where the two
 /// sides are compared.
 pub(crate) fn rejection_from_wire(
     rejection: &wire::Rejection,
@@ -164,7 +163,7 @@ pub(crate) fn change_from_wire(change: Option<Change>) -> Result<MemberChange, D
         Change::Add(Add { peer_urls, learner }) => {
             MemberChange::Add { peer_urls, is_learner: learner }
         }
-        // Any number is valid here. The leader answers if there is no such member.
+        // Any id is valid here. The leader reports if there is no such member.
         Change::Remove(id) => MemberChange::Remove(NodeId(id)),
         Change::Promote(id) => MemberChange::Promote(NodeId(id)),
         Change::Update(Update { member, peer_urls }) => {

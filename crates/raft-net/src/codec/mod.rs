@@ -1,9 +1,9 @@
 //! Encodes and decodes frames, as protobuf messages of the package `balsa.raft.v1`.
 //!
-//! Decoding protects the node from invalid input. It never panics. It first compares the checksum,
-//! then checks that the frame is consistent: entries are consecutive, numbers cannot overflow,
-//! memberships are valid, and chunks match their checksum. Whether a frame fits the current state
-//! is checked by the core.
+//! Decoding protects the node from invalid input, and never panics. It verifies the checksum, then
+//! checks that the frame is consistent: entries are consecutive, numbers cannot overflow,
+//! memberships are valid, and chunks match their checksums. The core checks whether a frame fits
+//! the current state.
 
 #[cfg(feature = "grpc")]
 mod calls;
@@ -67,7 +67,7 @@ pub fn encoded_len(frame: &Frame) -> usize {
 ///
 /// # Errors
 ///
-/// If the bytes are damaged, or not a valid frame.
+/// If the bytes are corrupt, or not a valid frame.
 pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
     if bytes.len() > MAX_FRAME_BYTES {
         return Err(DecodeError::TooLarge {
@@ -94,7 +94,7 @@ pub enum DecodeError {
     /// A required part is missing. An unknown kind of body looks like this too.
     #[error("{0} is missing, or of an unknown kind")]
     Missing(&'static str),
-    /// A size is above its limit.
+    /// A size exceeds its limit.
     #[error("{what} are {size}, at most {limit} are allowed")]
     TooLarge {
         /// What was measured.

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::NodeId;
 
-/// The maximum number of peers with their own counters. There is a limit, since unknown nodes may
-/// use any id. All further peers are counted together, as node 0.
+/// The maximum number of peers with separate counters, since unknown nodes may use any id. All
+/// further peers are counted together, as node 0.
 pub const MAX_PEERS: usize = 1024;
 
 /// The counts of one peer since the transport was started.
@@ -20,7 +20,7 @@ pub struct PeerCounts {
     pub frames_sent: u64,
     /// Their bytes.
     pub bytes_sent: u64,
-    /// Valid frames that came in.
+    /// Valid frames received.
     pub frames_received: u64,
     /// Their bytes.
     pub bytes_received: u64,
@@ -36,9 +36,9 @@ pub struct PeerCounts {
     pub dials_failed: u64,
     /// Handshakes that one of the two sides rejected.
     pub handshakes_rejected: u64,
-    /// Streams closed because something invalid came in.
+    /// Streams closed because of invalid input.
     pub streams_rejected: u64,
-    /// Damaged messages. Each one ends its stream.
+    /// Corrupt messages. Each one ends its stream.
     pub messages_damaged: u64,
     /// Processes of the peer that ended.
     pub processes_gone: u64,

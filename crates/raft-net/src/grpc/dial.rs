@@ -36,16 +36,16 @@ use crate::tls::ClientStream;
 /// Why a peer could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
-    /// The peer's system rejected the connection, so no process listens there.
+    /// The connection was refused, so no process is listening there.
     #[error("connection refused")]
     ConnectionRefused,
-    /// There was no connection, or it broke.
+    /// The connection failed or broke.
     #[error("{0}")]
     Unreachable(String),
-    /// No answer within this many milliseconds.
+    /// No response within this many milliseconds.
     #[error("no answer within {0} ms")]
     TimedOut(u128),
-    /// The answer is invalid.
+    /// The response is invalid.
     #[error("the answer is invalid: {0}")]
     InvalidAnswer(#[from] DecodeError),
     /// The handshake was rejected.
@@ -60,7 +60,7 @@ pub enum DialError {
 
 /// An open lane.
 pub struct Session {
-    /// The peer's answer in the handshake.
+    /// The peer's handshake response.
     pub welcome: Welcome,
     /// The peer's replies. After the welcome no more messages follow. When this stream ends, the
     /// lane ends.
@@ -69,7 +69,7 @@ pub struct Session {
     pub start: oneshot::Sender<()>,
     /// Makes requests on the same connection.
     pub client: PeerClient<Channel>,
-    /// The connection itself, for calls of the application.
+    /// The connection itself, for application calls.
     pub channel: Channel,
 }
 
@@ -94,7 +94,7 @@ impl Call<'_> {
     /// # Errors
     ///
     /// The error of the last address. [`DialError::ConnectionRefused`] only if all addresses
-    /// rejected the connection.
+    /// refused the connection.
     pub async fn open_lane(
         &self,
         addresses: &[PeerAddress],
@@ -206,7 +206,7 @@ impl Call<'_> {
         Ok(reply)
     }
 
-    /// The incarnation of the peer that answers now.
+    /// The incarnation of the peer's current process.
     ///
     /// # Errors
     ///
@@ -228,8 +228,8 @@ impl Call<'_> {
     }
 }
 
-/// Connects to the client port of a server. Of the options, only the certificates and the time
-/// limits for the connection and the handshake count.
+/// Connects to a server's client port. Only the certificates and the connect and handshake timeouts
+/// in `options` apply.
 ///
 /// # Errors
 ///
@@ -290,7 +290,7 @@ impl Connector {
         let Options { connect_timeout, handshake_timeout, tls, .. } = self.options;
         let (socket, host) = match &self.address.address {
             Address::Tcp { host, .. } => {
-                // It tries all addresses of a host name within the time limit.
+                // The connector tries all addresses of a host name within the timeout.
                 let mut tcp = HttpConnector::new();
                 tcp.set_connect_timeout(Some(connect_timeout));
                 tcp.set_nodelay(true);

@@ -14,7 +14,7 @@ use proto::sealed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
 /// The size of a header and its checksum.
 const HEADER_BYTES: usize = HEAD_BYTES + CHECKSUM_BYTES;
 
-/// The body of a request that ends with an error at the first damaged header.
+/// A request body that fails at the first corrupt header.
 pub struct CheckedHeaders<B> {
     body: B,
     headers: HeaderCheck,
@@ -111,7 +111,7 @@ mod tests {
         assert!(proto::checksum_error(&status).is_some(), "{status:?}");
     }
 
-    /// A body that comes in one piece.
+    /// A body that arrives as one chunk.
     struct Whole(Option<Bytes>);
 
     impl Body for Whole {

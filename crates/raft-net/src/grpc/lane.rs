@@ -1,5 +1,5 @@
-//! One lane, that is, one of the connections to a peer: its queue, and the task that connects, does
-//! the handshake, sends, and connects again when the lane breaks.
+//! A lane, one of the connections to a peer: its queue, and the task that dials, performs the
+//! handshake, sends frames, and reconnects when the lane breaks.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -83,7 +83,7 @@ impl LaneTask {
             if self.queue.is_closed() {
                 return;
             }
-            // This attempt is the answer to all redial requests so far.
+            // This attempt satisfies all redial requests so far.
             redial_requests.mark_unchanged();
             let outdated = self.next_change();
             match self.dial().await {
@@ -91,8 +91,7 @@ impl LaneTask {
                     outage = Outage::default();
                     let since = Instant::now();
                     self.serve(session, outdated).await;
-                    // A peer that closes the connection immediately must not cause a loop without
-                    // pauses.
+                    // A peer that closes the connection immediately must not cause a busy loop.
                     if since.elapsed() >= options.backoff_max {
                         pauses.reset();
                     }
@@ -113,9 +112,9 @@ impl LaneTask {
         }
     }
 
-    /// Waits before the next attempt to connect. A redial request ends the pause. It means that the
-    /// peer has connected to this node, or that its last stream has ended. If redial requests
-    /// follow each other quickly, the shortest pause still applies.
+    /// Backs off before the next dial. A redial request cuts the backoff short: it means that the
+    /// peer has connected to this node, or that its last stream has ended. If redial requests come
+    /// in quick succession, the minimum backoff still applies.
     async fn wait(
         &self,
         pause: Duration,
@@ -241,7 +240,7 @@ impl LaneTask {
             let began = Instant::now();
             let call = self.shared.call(self.peer);
             match call.ask_about_member_on(client, self.shared.identity.node).await {
-                // Without an answer, the time limit is reported.
+                // Without a response, report the timeout as the round-trip time.
                 Ok(_) | Err(DialError::TimedOut(_)) => {
                     let took = began.elapsed();
                     self.shared.emit(TransportEvent::RoundTrip { peer: self.peer, took });
@@ -252,7 +251,7 @@ impl LaneTask {
         }
     }
 
-    /// Drops the queue. Its frames would be outdated when the peer can be reached again.
+    /// Drops the queued frames, which would be stale by the time the peer is reachable again.
     fn drop_queue(&self) {
         let lost = self.queue.clear();
         if lost > 0 {
@@ -262,7 +261,7 @@ impl LaneTask {
     }
 }
 
-/// Since when a peer cannot be reached, and when this was last logged.
+/// Since when a peer has been unreachable, and when this was last logged.
 #[derive(Default)]
 struct Outage {
     since: Option<Instant>,
@@ -272,8 +271,8 @@ struct Outage {
 impl Outage {
     /// An outage is logged after this time. A restart takes less time.
     const LOG_AFTER: Duration = Duration::from_secs(2);
-    /// If another member answers at the peer's address, the outage is logged only after this time.
-    /// A node that is behind learns late that the old member was removed.
+    /// The delay if another member responds at the peer's address. A lagging node learns late that
+    /// the old member was removed.
     const LOG_OTHER_MEMBER_AFTER: Duration = Duration::from_secs(30);
     /// The interval of further log messages.
     const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -296,9 +295,8 @@ impl Outage {
     }
 }
 
-/// The pauses before attempts to connect: none before the first, then those of a [`Backoff`], each
-/// shortened at random by up to a half. So nodes that lost the same peer do not all reconnect at
-/// the same time.
+/// The delays between dials: none before the first, then a [`Backoff`] with up to 50% subtracted as
+/// jitter, so that nodes that lost the same peer do not all reconnect at once.
 struct RedialPauses {
     backoff: Backoff,
     is_first: bool,
@@ -311,7 +309,7 @@ impl RedialPauses {
         RedialPauses { backoff: Backoff::new(min, max), is_first: true, seed }
     }
 
-    /// The pause before the next attempt.
+    /// The delay before the next dial.
     fn next(&mut self) -> Duration {
         if std::mem::take(&mut self.is_first) {
             return Duration::ZERO;
@@ -321,13 +319,13 @@ impl RedialPauses {
         self.backoff.next_pause() * thousandths / 1000
     }
 
-    /// Makes all further pauses the longest one, for a cause that will not pass by itself.
+    /// Jumps to the maximum delay, for a failure that is not transient.
     fn slow_down(&mut self) {
         self.is_first = false;
         self.backoff.slow_down();
     }
 
-    /// Starts without a pause again.
+    /// Starts over with no delay.
     fn reset(&mut self) {
         self.is_first = true;
         self.backoff.reset();

@@ -30,7 +30,7 @@ pub struct Link {
     recorded_storage_id: Mutex<Option<u64>>,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneHandle; 3],
-    /// Makes requests on the connection of the urgent lane, while it is open.
+    /// The urgent lane's connection while it is open, for unary calls.
     channel: OpenChannel,
     /// Ends all tasks of the link.
     stop: CancellationToken,
@@ -40,7 +40,7 @@ pub struct Link {
     is_leaving: AtomicBool,
     /// The number of frames sent through the link.
     frames_sent: AtomicU64,
-    /// A check whether the peer's process still exists is running.
+    /// Whether a probe of the peer's process is in progress.
     probing: AtomicBool,
 }
 
@@ -147,7 +147,7 @@ impl Link {
         shared.report_gone(self.peer, gone);
     }
 
-    /// Makes requests on an open connection to the peer. `None` if there is none.
+    /// An open connection to the peer, for unary calls; `None` if there is none.
     pub fn channel(&self) -> Option<Channel> {
         let open = self.channel.lock().expect("no thread panics with this lock");
         open.as_ref().map(|(channel, _)| channel.clone())
@@ -159,7 +159,7 @@ impl Link {
         open.as_ref().map(|(_, version)| *version)
     }
 
-    /// Ends the pauses of all lanes that wait before they connect again.
+    /// Cuts the backoff short for all lanes that are waiting to reconnect.
     pub fn redial_now(&self) {
         for lane in &self.lanes {
             lane.redial_requests.send_replace(());

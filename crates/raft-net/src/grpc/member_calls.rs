@@ -17,7 +17,7 @@ use crate::members::{ChangeFailure, ChangeOutcome, MemberChange, MemberStatus};
 /// The caller waits this much longer for the outcome of a change than the leader.
 const EXTRA_WAIT: Duration = Duration::from_millis(500);
 
-/// What a peer knows about the data directory that this node had before its present, empty one.
+/// What a peer knows about the data directory that this node had before its current, empty one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostDataDirectory {
     /// The incarnation of the peer.
@@ -28,13 +28,13 @@ pub struct LostDataDirectory {
     pub is_removed: bool,
 }
 
-/// Asks a peer whether this node had a data directory before. A node whose directory is empty asks this
-/// before it starts. If it had another directory, the votes and entries in that are lost, and the node
-/// must not start (docs/rules.md, rule 13).
+/// Asks a peer whether this node had a data directory before. A node with an empty directory calls
+/// this before it starts. If it had another one, its votes and entries are lost, and it must not
+/// start (docs/rules.md, rule 13).
 ///
 /// # Errors
 ///
-/// If the peer cannot be reached, or another node answers.
+/// If the peer is unreachable, or a different node responds.
 pub async fn ask_about_lost_data_directory(
     identity: &Identity,
     options: &Options,
@@ -56,7 +56,7 @@ pub async fn ask_about_lost_data_directory(
 pub struct ClusterMembers {
     /// The cluster.
     pub cluster: u64,
-    /// The member that answered.
+    /// The member that responded.
     pub responder: NodeId,
     /// Whether the cluster has committed anything yet.
     pub has_committed: bool,
@@ -64,12 +64,12 @@ pub struct ClusterMembers {
     pub members: Vec<MemberStatus>,
 }
 
-/// Asks the node at an address for the members of its cluster. A node that wants to join knows
-/// neither the cluster's id nor its own.
+/// Fetches the member list from the node at an address. A joining node knows neither the cluster's
+/// id nor its own.
 ///
 /// # Errors
 ///
-/// If no node answers, or the answer is invalid.
+/// If no node responds, or the response is invalid.
 pub async fn ask_members(
     options: &Options,
     address: &PeerAddress,
@@ -98,12 +98,16 @@ pub struct ChangeCall {
     pub cluster: u64,
     /// What to change.
     pub change: MemberChange,
-    /// The time limit for the leader.
+    /// The timeout on the leader.
     pub timeout: Duration,
 }
 
-/// Asks the leader to change the membership. Tries the addresses in order until a connection is
-/// open. After that the change may be executed, so it is never sent again.
+/// Sends a membership change to the leader. Tries the addresses in order until one connects. From
+/// then on the change may have been executed, so it is never resent.
+///
+/// # Errors
+///
+/// See [`ChangeFailure`].
 pub async fn ask_change(
     options: &Options,
     addresses: &[PeerAddress],

@@ -1,7 +1,7 @@
-//! The transport over gRPC.
+//! The gRPC transport.
 //!
 //! Each node opens three connections to each peer, called lanes, and sends its frames on them. The
-//! peer answers with the result of the handshake, and at the end with the reason why the stream
+//! peer responds only with the result of the handshake and, at the end, the reason why the stream
 //! ended.
 //!
 //! ```text
@@ -13,20 +13,19 @@
 //!                    …
 //! ```
 //!
-//! Each message has a checksum, which is compared first. If it is wrong, the stream ends and the
-//! lane is opened again.
+//! Each message has a checksum, which is verified first. On a mismatch, the stream ends and the
+//! lane reconnects.
 //!
 //! Since the lanes are separate TCP connections, neither a full window nor a lost packet of an
-//! append delays a heartbeat. The snapshot lane is opened when it is first needed. Frames are
-//! pipelined: none waits for an answer.
+//! append delays a heartbeat. The snapshot lane is opened on first use. Frames are pipelined: none
+//! waits for a response.
 //!
 //! When the peer's addresses or this node's TLS files change, a lane gets a new connection. No
 //! frame is lost if the peer reads those in flight within [`Options::drain_timeout`].
 //!
-//! When a lane breaks, it is opened again immediately, then with pauses that double. Frames in its
-//! queue are dropped, and the node is informed. The core then sends again what is still needed. How
-//! an ended process is distinguished from an unreachable one is described in this module's
-//! `processes.rs`.
+//! When a lane breaks, it reconnects immediately, then with exponential backoff. Its queued frames
+//! are dropped and the node is notified, so the core resends what is still needed. `processes.rs`
+//! describes how a dead process is told apart from an unreachable one.
 
 mod application;
 mod counters;
@@ -73,7 +72,7 @@ use link::Link;
 use server::PeerPort;
 use shared::Shared;
 
-/// The maximum size of the parts around a frame in a gRPC message.
+/// The maximum overhead of the gRPC message around a frame, in bytes.
 const ENVELOPE_BYTES: usize = 64;
 /// The maximum number of unfinished TLS handshakes on one socket for peers.
 const MAX_HANDSHAKES: usize = 64;
@@ -88,21 +87,21 @@ pub struct Options {
     /// The largest frame that is sent or accepted, in bytes. At most
     /// [`MAX_FRAME_BYTES`](crate::codec::MAX_FRAME_BYTES).
     pub max_frame_bytes: usize,
-    /// The HTTP/2 window of a stream: the bytes in flight before the receiver has read them. It
-    /// should be the round-trip time times the bandwidth. At most 2^31 - 1.
+    /// The HTTP/2 stream window: the bytes in flight before the receiver has read them. It should
+    /// match the bandwidth-delay product. At most 2^31 - 1.
     pub window_bytes: u32,
-    /// The time limit for a TCP connection.
+    /// The timeout of a TCP connect.
     pub connect_timeout: Duration,
-    /// The time limit for each handshake after that: that of TLS, and that of the nodes.
+    /// The timeout of each handshake after that: TLS, then the nodes' own.
     pub handshake_timeout: Duration,
-    /// The pause before the second attempt to reconnect; the first comes immediately. Pauses double
-    /// up to `backoff_max`, and each is shortened at random by up to a half.
+    /// The backoff before the second reconnect; the first is immediate. The backoff doubles up to
+    /// `backoff_max`, with up to 50% subtracted as jitter.
     pub backoff_min: Duration,
-    /// The longest pause before an attempt to reconnect.
+    /// The maximum backoff before a reconnect.
     pub backoff_max: Duration,
-    /// The interval of keepalive requests on a connection.
+    /// The interval of keepalive pings on a connection.
     pub keepalive_interval: Duration,
-    /// A connection is closed if a keepalive request is not answered within this time.
+    /// A connection is closed if a keepalive ping is not acknowledged within this time.
     pub keepalive_timeout: Duration,
     /// A removed peer is disconnected when nothing was sent to it for this long. Until then it can
     /// learn that it was removed.
@@ -139,7 +138,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The settings, reduced to what the codec and HTTP/2 allow.
+    /// The settings, clamped to what the codec and HTTP/2 allow.
     fn bounded(self) -> Options {
         Options {
             max_frame_bytes: self.max_frame_bytes.min(crate::codec::MAX_FRAME_BYTES),
@@ -159,8 +158,8 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport with its tasks on the given runtime. `events` gets what comes in. The
-    /// transport connects to peers after [`Transport::set_peers`], and accepts connections after
+    /// Creates a transport that runs on the given runtime and passes incoming events to `events`.
+    /// It dials peers after [`Transport::set_peers`], and accepts connections after
     /// [`GrpcTransport::serve`].
     pub fn new(
         runtime: &Handle,
@@ -173,9 +172,13 @@ impl GrpcTransport {
         GrpcTransport { shared, runtime: runtime.clone(), tasks, stop }
     }
 
-    /// Accepts connections of peers. A peer is checked against the peers that are set and against
+    /// Accepts peer connections. A peer is checked against [`Transport::set_peers`] and
     /// `member_service`, so both must know the members before this call. `member_service` also
-    /// serves requests about members, and `application` serves [`GrpcTransport::call`].
+    /// serves membership requests, and `application` serves [`GrpcTransport::call`].
+    ///
+    /// # Errors
+    ///
+    /// If the listener cannot be registered with the runtime.
     pub fn serve(
         &self,
         listener: impl Into<Listener>,
@@ -202,7 +205,7 @@ impl GrpcTransport {
         self.shared.link(peer)?.format_version()
     }
 
-    /// How many connections to this node ended with an error: they had no valid HTTP, or broke.
+    /// How many incoming connections broke or did not speak valid HTTP.
     pub fn connections_broken(&self) -> u64 {
         self.shared.counters.connections_broken.read()
     }

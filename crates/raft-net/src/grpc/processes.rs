@@ -1,18 +1,18 @@
-//! Knows which peer processes are connected, and which have ended.
+//! Tracks which peer processes are connected, and which have exited.
 //!
-//! A follower that knows immediately that its leader's process has ended does not wait for an
-//! election timeout. A wrong report would disturb a healthy leader. So a process counts as ended
+//! A follower that learns immediately that its leader's process has exited need not wait for an
+//! election timeout. A false positive would disrupt a healthy leader, so a process counts as gone
 //! only if both hold:
 //!
 //! 1. every stream from it and to it is closed, and
-//! 2. a later attempt to connect was rejected by the peer's system, or reached a new process of the
-//!    peer. Each process has another incarnation, a random id.
+//! 2. a later dial was refused, or reached a new process of the peer. Each process has a different
+//!    incarnation, a random id.
 //!
 //! The second condition is not met while the network is broken, the process is paused, or the
 //! machine has no power.
 //!
-//! Connections and streams run in parallel, so it matters when an attempt began. A counter of
-//! events gives the order.
+//! Dials and streams run concurrently, so it matters when a dial began. A logical clock orders the
+//! events.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -121,7 +121,7 @@ impl PeerProcesses {
         Closed::Gone
     }
 
-    /// Handles an attempt that the peer's system rejected. Returns the processes that have ended.
+    /// Handles a refused dial. Returns the processes that have exited.
     pub fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
@@ -251,8 +251,8 @@ mod tests {
         assert_eq!(processes.closed(PEER, OLD), Closed::Gone);
     }
 
-    /// An attempt reached the old process, and its answer was slow. The new process connected in
-    /// the meantime.
+    /// A dial reached the old process, which was slow to respond. The new process connected in the
+    /// meantime.
     #[test]
     fn a_late_answer_of_an_earlier_incarnation_does_not_end_the_later_one() {
         let processes = PeerProcesses::default();

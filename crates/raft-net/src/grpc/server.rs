@@ -1,8 +1,8 @@
-//! The server on the peer port. It accepts lanes, the connections on which peers send their frames.
-//! It also answers requests about members.
+//! The server on the peer port. It accepts lanes, the connections on which peers send their frames,
+//! and serves membership requests and application calls.
 //!
-//! A connection without a request within the time limit of a handshake is closed. Connections that
-//! end with an error are counted.
+//! A connection that makes no request within the handshake timeout is closed. Connections that end
+//! with an error are counted.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -40,14 +40,14 @@ use crate::listener::{Connection, remote_address, socket_of};
 use crate::members::MemberService;
 use crate::transport::TransportEvent;
 
-/// The maximum time limit of a membership change.
+/// The maximum timeout of a membership change.
 const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The service on the peer port.
 pub struct PeerService {
     /// What all tasks of the transport share.
     pub shared: Arc<Shared>,
-    /// Answers requests about members, and knows the removed ones.
+    /// Serves membership requests, and knows the removed members.
     pub member_service: Arc<dyn MemberService>,
     /// Closes all streams.
     pub stop: CancellationToken,
@@ -159,7 +159,7 @@ impl PeerService {
         Ok(())
     }
 
-    /// Counts a damaged handshake for node 0, since the sender is unknown.
+    /// Counts a corrupt handshake for node 0, since the sender is unknown.
     fn count_damage(&self, status: &Status) {
         if proto::checksum_error(status).is_some() {
             self.shared.counters.of(NodeId(0)).messages_damaged.increment();

@@ -22,7 +22,7 @@ const MAX_ADDRESSES: usize = 16;
 /// use any id. Further nodes can be reached only at their addresses in the membership.
 const MAX_NODES: usize = 64;
 
-/// Gets the events of a transport. Many threads call it at the same time. It must not block.
+/// Receives a transport's events. Many threads call it concurrently, and it must not block.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
 /// The shared state.
@@ -117,7 +117,7 @@ impl Shared {
             drop(rejections);
             let label = self.label(peer);
             if error.is_wrong_address() {
-                // The lane's task logs a warning if it lasts.
+                // The lane's task logs a warning if this persists.
                 tracing::info!(peer = label, by_peer, %error, "handshake rejected");
             } else {
                 tracing::error!(peer = label, by_peer, %error, "handshake rejected");
@@ -184,9 +184,9 @@ impl Drop for OpenStream {
 
 /// The addresses that nodes report themselves, in their last handshake.
 ///
-/// A node that is behind has an old membership or none. A leader can send to it, but it cannot
-/// answer, since it does not know the leader's address. Without answers it never gets the entries
-/// with the new membership. So each handshake contains the sender's addresses. They are tried after
+/// A lagging node has an old membership or none. A leader can send to it, but it cannot respond,
+/// since it does not know the leader's address. Without responses it never receives the entries
+/// with the new membership. So each handshake carries the sender's addresses, which are tried after
 /// those in the membership.
 #[derive(Default)]
 pub struct ReportedAddresses {
@@ -222,9 +222,9 @@ impl ReportedAddresses {
         self.reported().get(&node).cloned().unwrap_or_default()
     }
 
-    /// The known addresses, followed by the others that the node reported. If all known ones have
-    /// TLS, those without it are left out. Otherwise an attacker could block the first and answer at
-    /// the second.
+    /// The known addresses, followed by any others that the node reported. If all known addresses
+    /// use TLS, plaintext ones are skipped. Otherwise an attacker could block the former and
+    /// respond at the latter.
     pub fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
         let mut addresses = known.to_vec();
         let allows_plain = known.is_empty() || !known.iter().all(PeerAddress::is_tls);

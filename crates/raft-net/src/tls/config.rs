@@ -1,4 +1,4 @@
-//! The settings of TLS, and how their files become configurations of `rustls`.
+//! TLS settings, and how their files become `rustls` configurations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use x509_parser::prelude::{Validity, X509Version, parse_x509_certificate, parse_
 
 use super::verify::{Revoked, Verifier, reason};
 
-/// The settings of a [`Tls`](super::Tls). They have the meanings of etcd's flags.
+/// The settings of a [`Tls`](super::Tls), with the same semantics as in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
     /// This side's certificate. A server needs one.
@@ -85,7 +85,7 @@ pub enum TlsError {
     /// A setting is invalid.
     #[error("{0}")]
     Config(String),
-    /// The operating system rejected a thread.
+    /// The handshake thread could not be spawned.
     #[error("the thread for TLS cannot be started: {0}")]
     Thread(String),
 }

@@ -9,8 +9,8 @@
 //! the error is logged and its previous contents stay in use. An accepted connection is closed
 //! if the changed files no longer allow the certificate of its client.
 //!
-//! Each [`Tls`] has a thread for the handshakes that it accepts. Anybody can begin a handshake, and
-//! each costs a signature. On that thread, they delay neither requests nor heartbeats.
+//! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
+//! a signature. On that thread they delay neither requests nor heartbeats.
 
 mod config;
 mod verify;
@@ -40,7 +40,7 @@ use crate::socket::Socket;
 use config::{FileContents, Loaded};
 use verify::Verifier;
 
-/// The pause between two readings of the files.
+/// How often the files are polled.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A TLS connection to a server.
@@ -73,7 +73,7 @@ pub struct TlsStatus {
 }
 
 impl Tls {
-    /// Reads the files, and from then on follows their changes.
+    /// Reads the files, and reloads them whenever they change.
     ///
     /// # Errors
     ///
@@ -108,9 +108,9 @@ impl Tls {
         }
     }
 
-    /// Does the handshake as a client, without a time limit. `host` is the name or the IP address
-    /// that the server's certificate must have, unless [`TlsConfig::server_name`] is set.
-    /// `protocol` is `h2` or `http/1.1`.
+    /// Performs the handshake as a client, without a timeout. `host` is the name or IP address that
+    /// the server's certificate must have, unless [`TlsConfig::server_name`] is set. `protocol` is
+    /// `h2` or `http/1.1`.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ impl Tls {
         connecting.await.map_err(explained)
     }
 
-    /// Does the handshake as a server, without a time limit.
+    /// Performs the handshake as a server, without a timeout.
     pub(crate) async fn accept(
         &self,
         socket: Socket,
@@ -159,7 +159,7 @@ impl Tls {
         self.0.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The returned future is ready once files are in use that were not at the time of this call.
+    /// Returns a future that completes after the next reload.
     pub(crate) fn next_reload(&self) -> impl Future<Output = ()> {
         let mut reloads = self.0.loaded.clone();
         reloads.mark_unchanged();
@@ -198,7 +198,7 @@ fn explained(error: io::Error) -> io::Error {
     io::Error::other(explain(&error))
 }
 
-/// Reads the files again and again, and publishes each valid change.
+/// Polls the files, and publishes each valid change.
 async fn follow_files(
     config: TlsConfig,
     mut in_use: FileContents,
@@ -213,13 +213,13 @@ async fn follow_files(
         let Ok(read) = tokio::task::spawn_blocking(move || files.read_files()).await else {
             return;
         };
-        // A change counts when it is read twice. A file that is half written can be valid: with
+        // A change counts only once it has been read twice. A half-written file can be valid: with
         // only the first of two CAs, it would close the connections of the second.
         if read != previous {
             previous = read;
             continue;
         }
-        // Takes these files into use, if they have changed.
+        // Loads these files, if they have changed.
         let mut take = |paths: &[&PathBuf]| {
             let mut contents = in_use.clone();
             contents.extend(paths.iter().map(|&path| (path.clone(), read[path].clone())));
@@ -314,8 +314,7 @@ impl AsyncRead for ServerStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.if_allowed(context)?.poll_read(context, buffer).map(|read| match read {
-            // Many clients disconnect without TLS's closing message. HTTP detects a request that
-            // is cut off.
+            // Many clients disconnect without a `close_notify`. HTTP detects a truncated request.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         })

@@ -1,4 +1,4 @@
-//! Decides whether the certificate of the other side is accepted.
+//! Verifies the other side's certificate.
 //!
 //! `rustls` checks the chain up to a trusted CA: signatures, dates, purpose and host name. This
 //! module adds what etcd checks besides: the dates and the purpose of that CA, revoked serial
@@ -268,13 +268,13 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     let has_ip = move |host: &str| {
         dns_lookup::lookup_host(host).is_ok_and(|mut all| all.any(|one| one == ip))
     };
-    // All at the same time, since the lookup of an unknown name can take seconds.
+    // Look all names up concurrently, since an unknown name can take seconds.
     let mut lookups = JoinSet::new();
     for name in names {
         let GeneralName::DNSName(name) = name else { continue };
         let name = name.to_ascii_lowercase();
         lookups.spawn_blocking(move || match name.strip_prefix('*') {
-            // The owner of an address can give it any name, so the name must lead back to it.
+            // The owner of an address can give it any name, so the name must resolve back to it.
             Some(domain) => dns_lookup::lookup_addr(&ip)
                 .is_ok_and(|found| found.to_ascii_lowercase().ends_with(domain) && has_ip(&found)),
             None => has_ip(&name),
@@ -292,7 +292,7 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     )))
 }
 
-/// Puts the common errors of a TLS connection into words that say what to change.
+/// Describes common TLS errors in a way that tells the operator what to fix.
 pub fn explain(error: &io::Error) -> String {
     error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), reason)
 }

@@ -1,4 +1,4 @@
-//! The ids of clusters and members, and the data about a member in the Raft membership.
+//! Cluster and member ids, and the per-member data in the Raft membership.
 //!
 //! Ids are computed as in etcd: every node of a new cluster computes the same ids from the same
 //! settings.
@@ -16,10 +16,9 @@ pub use rules::ChangePolicy;
 
 /// The name and the peer URLs of a member.
 ///
-/// Initial members are the members that
-/// [`Builder::initial_member`](crate::Builder::initial_member) names. Together they found a new cluster.
-/// For a node that joins a running cluster, they are the current members of that cluster. Members
-/// that were added later are described by this type too.
+/// The members passed to [`Builder::initial_member`](crate::Builder::initial_member) bootstrap a
+/// new cluster together. For a node that joins a running cluster, they are that cluster's current
+/// members. This type also describes members that were added later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
     /// Its name, unique in the cluster.
@@ -34,7 +33,7 @@ pub(crate) fn peer_url(address: impl ToString) -> String {
     if address.contains("://") { address } else { format!("http://{address}") }
 }
 
-/// The id of a founding member: the first 8 bytes, big-endian, of the SHA-1 hash of its sorted peer
+/// The id of an initial member: the first 8 bytes, big-endian, of the SHA-1 hash of its sorted peer
 /// URLs and the cluster token.
 pub fn member_id(peer_urls: &[String], token: &str) -> NodeId {
     let mut urls = peer_urls.to_vec();
@@ -57,9 +56,9 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
     first_bytes(ids.iter().map(<[u8; 8]>::as_slice))
 }
 
-/// The id of a cluster that begins with restored data. `founded` is the id that it would have
-/// without data. Raft assumes that all members begin with the same state, and never compares them.
-/// With this id, members with different states reject each other.
+/// The id of a cluster that is bootstrapped from restored data. `empty_id` is the id that it would
+/// have without data. Raft assumes that all members start from the same state, and never compares
+/// them. With this id, members with different states reject each other.
 pub fn restored_cluster_id(founded: u64, state_hash: u128) -> u64 {
     first_bytes([&founded.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
 }
@@ -72,7 +71,7 @@ fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
     u64::from_be_bytes(*first)
 }
 
-/// The initial membership of a new cluster, equal on all its initial members.
+/// The initial membership of a new cluster, identical on all initial members.
 pub(crate) fn bootstrap(initial_members: &[InitialMember], token: &str) -> SnapshotMeta {
     let members = initial_members.iter().map(|initial_member| {
         let member = Member { storage_id: None, context: encode(initial_member) };
@@ -86,8 +85,8 @@ pub fn members(membership: &Membership) -> BTreeMap<NodeId, InitialMember> {
     membership.members.iter().map(|(id, member)| (*id, decode(&member.context))).collect()
 }
 
-/// The members with their addresses. Addresses that this version cannot parse are left out. A later
-/// version that knows more kinds of addresses may have added them.
+/// The members with their addresses. Skips addresses that this version cannot parse: a later
+/// version with more address types may have added them.
 pub fn peers(membership: &Membership) -> Vec<Peer> {
     let found = members(membership);
     let peer = |(id, initial_member): (NodeId, InitialMember)| {
@@ -99,7 +98,7 @@ pub fn peers(membership: &Membership) -> Vec<Peer> {
     found.into_iter().map(peer).collect()
 }
 
-/// The peers from a list of members that one of them sent.
+/// Converts a member list received from a peer.
 pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
     let peer = |member: &MemberStatus| Peer {
         id: member.id,
@@ -110,8 +109,8 @@ pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
     members.iter().map(peer).collect()
 }
 
-/// Encodes the name and the URLs for the context of a member ([`Member::context`]), one a line.
-/// None of them contains a line break.
+/// Encodes the name and the URLs as a [`Member::context`], one per line. None of them contains a
+/// line break.
 pub(crate) fn encode(initial_member: &InitialMember) -> Bytes {
     let mut urls = initial_member.peer_urls.clone();
     urls.sort();

@@ -1,9 +1,9 @@
 //! The rules for membership changes.
 //!
-//! The rules are those of etcd, in the same order. The strict ones prevent
-//! mistakes of operators. For example, a member that is added to a cluster which already lacks
-//! members raises the majority above the number of running members. Then nothing can be committed
-//! any more, not even the removal of the new member.
+//! These are etcd's rules, checked in the same order. The strict ones guard against operator
+//! mistakes. For example, adding a member to a cluster that is already missing members can raise
+//! the quorum above the number of running members. Then nothing can be committed, not even the new
+//! member's removal.
 //!
 //! | change | required if the check is strict | always required |
 //! |---|---|---|
@@ -31,7 +31,7 @@ const MAX_URL_BYTES: usize = 1000;
 /// The settings for membership changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangePolicy {
-    /// Whether changes that endanger the majority are rejected.
+    /// Whether changes that endanger the quorum are rejected.
     pub is_strict: bool,
     /// The maximum number of learners.
     pub max_learners: u64,
@@ -52,7 +52,7 @@ pub struct Cluster<'a> {
     pub membership: &'a Membership,
     /// The same members, with their names and URLs.
     pub members: &'a [MemberStatus],
-    /// The end of the leader's log.
+    /// The leader's last log index.
     pub last: Index,
     /// The match index of each peer.
     pub matched: BTreeMap<NodeId, Index>,
@@ -60,12 +60,12 @@ pub struct Cluster<'a> {
     pub is_connected: &'a dyn Fn(NodeId) -> bool,
 }
 
-/// Checks a change. Returns the member that it is about, and the step that makes it. `unix_seconds`
-/// is the current time, which is part of the id of an added member.
+/// Checks a change. Returns the affected member and the step that applies the change.
+/// `unix_seconds` is the current time, which goes into the id of an added member.
 ///
 /// # Errors
 ///
-/// The first rule that it breaks.
+/// The first rule that the change violates.
 pub fn check(
     change: &MemberChange,
     cluster: &Cluster<'_>,
@@ -122,8 +122,8 @@ pub fn check(
             let peer_urls = checked_urls(peer_urls)?;
             cluster.check_present(*id)?;
             cluster.check_free(&peer_urls, Some(*id))?;
-            // The change must not remove the name that an initial member has in the membership. Names that
-            // members publish later are in the replicated state.
+            // The change must keep the name that an initial member has in the membership. Names
+            // that members publish later are in the replicated state.
             let mut known = membership::members(cluster.membership);
             let name =
                 known.remove(id).map(|initial_member| initial_member.name).unwrap_or_default();
@@ -133,8 +133,8 @@ pub fn check(
     }
 }
 
-/// Checks that the URLs are `http(s)://host:port` or `unix(s)://path`, without anything after
-/// it. Returns them sorted.
+/// Checks that the URLs are exactly `http(s)://host:port` or `unix(s)://path`, and returns them
+/// sorted.
 fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRejection> {
     if urls.len() > MAX_PEER_URLS || urls.iter().any(|url| url.len() > MAX_URL_BYTES) {
         return Err(ChangeRejection::BadUrls);
@@ -174,13 +174,13 @@ impl Cluster<'_> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    /// The number of voters that have started, without `except`.
+    /// The number of voters that have started, not counting `except`.
     fn started(&self, except: Option<NodeId>) -> u64 {
         let counts = |member: &&MemberStatus| !member.name.is_empty() && Some(member.id) != except;
         self.voters().filter(counts).count() as u64
     }
 
-    /// The number of voters that are connected, with the leader itself.
+    /// The number of connected voters, including the leader.
     fn connected(&self) -> u64 {
         let counts =
             |member: &&MemberStatus| member.id == self.own || (self.is_connected)(member.id);
@@ -208,7 +208,7 @@ impl Cluster<'_> {
         if self.started(Some(id)) < majority(rest) {
             return Err(ChangeRejection::NotEnoughStarted);
         }
-        // The removal of a member that is not connected does not reduce the connected ones.
+        // Removing a disconnected member does not reduce the number of connected ones.
         if id != self.own && !(self.is_connected)(id) {
             return Ok(());
         }
@@ -227,7 +227,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether the member has at least nine tenths of the leader's log, as etcd requires.
+    /// Whether the member has at least 90% of the leader's log, as etcd requires.
     fn has_caught_up(&self, id: NodeId) -> bool {
         let matched = match id == self.own {
             true => self.last,

@@ -1,16 +1,16 @@
 //! Membership changes.
 //!
-//! Any node accepts a membership change and sends it to the leader, over the peer port. The leader
-//! checks it against the [rules](crate::membership::rules), one change at a time, since two changes may
-//! each be allowed but not both. Then it proposes the change, and answers when it is committed.
-//! Each change adds or removes at most one vote, so none needs a joint membership.
+//! Any node accepts a membership change and forwards it to the leader over the peer port. The
+//! leader checks changes against the [rules](crate::membership::rules) one at a time, since two
+//! changes may each be allowed but not both. It then proposes the change and responds once it is
+//! committed. Each change adds or removes at most one vote, so none needs joint consensus.
 //!
-//! When a cluster grows from one voter to two, both must commit the change. But the second one is
-//! started only after it was added. So this change is answered when it is on the disk of the first
-//! voter. Until the second one has joined, the cluster commits nothing. etcd does the same.
+//! When a cluster grows from one voter to two, both must commit the change, but the second is
+//! started only after it has been added. So this change is acknowledged once it is durable on the
+//! first voter. The cluster commits nothing until the second has joined. etcd does the same.
 //!
-//! A leader that should remove itself first transfers the leadership, and the next leader removes
-//! it. So the cluster need not wait for an election.
+//! A leader that is asked to remove itself transfers leadership first, and the next leader removes
+//! it. This spares the cluster an election timeout.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -29,11 +29,15 @@ use crate::membership::rules::{self, Cluster};
 use crate::replica::CallError;
 use raft_driver::request::{NotDone, RequestError};
 
-/// The pause between two checks whether a change is on the disk.
+/// How often to poll whether a change is durable.
 const DISK_POLL: Duration = Duration::from_millis(2);
 
 impl<R: Send + 'static> NodeHandle<R> {
-    /// Sends a change to the leader. Retries while it is certain that nothing was done.
+    /// Sends a change to the leader, and retries as long as it was certainly not executed.
+    ///
+    /// # Errors
+    ///
+    /// See [`ChangeFailure`].
     pub async fn change(&self, change: MemberChange) -> ChangeOutcome {
         let began = Instant::now();
         loop {
@@ -71,7 +75,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let began = Instant::now();
         // If another change is in progress, the caller retries.
         let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
-        // Wait until all committed entries are applied here. They say which members have started,
+        // Wait until all committed entries are applied here. They record which members have started
         // and which were removed.
         self.replica.read_index(limit).await.map_err(|_| ChangeFailure::NotMade)?;
         let status = self.replica.status();
@@ -112,7 +116,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         Ok(Changed { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
 
-    /// Waits until the membership on this node's disk has the member.
+    /// Waits until a membership that includes `member` is durable on this node.
     async fn wait_until_durable(&self, member: NodeId) {
         loop {
             let status = self.replica.status();
@@ -133,8 +137,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
         let transport = self.transport.upgrade();
         let counts = transport.as_ref().map(|transport| transport.counts());
-        // If the node does not use the gRPC transport but one that the embedding program supplied,
-        // this is unknown. Then all members count as connected.
+        // A custom transport does not report its connections, so all members count as connected.
         let is_connected = |id: NodeId| match &counts {
             Some(counts) => counts.get(&id).is_some_and(|peer| peer.streams_open > 0),
             None => true,
@@ -184,15 +187,15 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     })
 }
 
-/// Answers requests about members on the peer port, while the node exists.
+/// Serves membership requests on the peer port while the node exists.
 pub struct NodeMemberService<R>(pub Weak<NodeHandle<R>>);
 
 impl<R: Send + 'static> MemberService for NodeMemberService<R> {
     fn members(&self) -> Vec<MemberStatus> {
         let Some(node) = self.0.upgrade() else { return Vec::new() };
-        // The current members, committed or not: the change that adds a second voter is committed
-        // only after that voter has joined. If the disk cannot be read, the list is empty, and the
-        // new member asks another one.
+        // The latest membership, committed or not: the change that adds a second voter commits only
+        // after that voter has joined. On a read error the list is empty, and the joining node
+        // tries another member.
         node.records.members(&node.replica.status().membership).unwrap_or_default()
     }
 

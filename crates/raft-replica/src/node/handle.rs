@@ -15,7 +15,7 @@ use crate::membership::ChangePolicy;
 use crate::replica::{CallError, ReplicaHandle};
 use raft_driver::request::{NotDone, RequestError};
 
-/// The longest pause before a retry while there is no leader.
+/// The maximum backoff before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Sends writes, reads and membership changes to a running node.
@@ -25,7 +25,7 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 pub struct NodeHandle<R> {
     /// The replica, for requests without retries.
     pub replica: ReplicaHandle<R>,
-    /// The runtime of the node. A caller may run on any other.
+    /// The node's runtime. Callers may run on any other.
     pub runtime: Handle,
     /// The timeout of a request.
     pub timeout: Duration,
@@ -37,14 +37,14 @@ pub struct NodeHandle<R> {
     pub(crate) policy: ChangePolicy,
     /// Held by the leader during a membership change.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
-    /// Empty if the node has no gRPC transport, or has ended.
+    /// Dangling if the node has no gRPC transport, or has shut down.
     pub transport: Weak<GrpcTransport>,
     /// The settings of connections to peers.
     pub peer_options: Options,
     pub(crate) records: Arc<dyn MemberRecords>,
 }
 
-/// Reads what the state of a node contains about the members of its cluster.
+/// Reads what a node's state records about the members of its cluster.
 pub trait MemberRecords: Send + Sync {
     /// The members of a membership, with the names and URLs that they have published.
     ///
@@ -53,12 +53,16 @@ pub trait MemberRecords: Send + Sync {
     /// If the disk cannot be read.
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError>;
 
-    /// Whether this id belongs to a removed member, as of the entries that are applied here.
+    /// Whether this id belongs to a removed member, as of the locally applied entries.
     fn is_removed(&self, id: NodeId) -> bool;
 }
 
 impl<R: Send + 'static> NodeHandle<R> {
     /// Replicates a command through the leader, and returns its result.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
     pub async fn write(&self, format: u8, payload: Bytes) -> Result<R, CallError> {
         let ask = |timeout| {
             let (replica, payload) = (self.replica.clone(), payload.clone());
@@ -67,8 +71,12 @@ impl<R: Send + 'static> NodeHandle<R> {
         Ok(self.retry_without_leader(ask).await?.1)
     }
 
-    /// Waits until the local state includes every write that was acknowledged before this call, on
-    /// any node.
+    /// Waits until the local state includes every write that any node acknowledged before this call
+    /// (ReadIndex).
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
     pub async fn read_index(&self) -> Result<(), CallError> {
         let ask = |timeout| {
             let replica = self.replica.clone();
@@ -98,7 +106,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         }
     }
 
-    /// Waits until the leader changes, for [`RETRY_BACKOFF`] at most.
+    /// Waits for a leader change, up to [`RETRY_BACKOFF`].
     pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.replica.leadership();
         tokio::select! {
@@ -107,7 +115,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         }
     }
 
-    /// Sleeps. This works outside of a tokio runtime too.
+    /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
     pub fn sleep(&self, time: Duration) -> tokio::time::Sleep {
         let _entered = self.runtime.enter();
         tokio::time::sleep(time)

@@ -21,10 +21,10 @@ pub(crate) use changes::NodeMemberService;
 pub use handle::{MemberRecords, NodeHandle, RETRY_BACKOFF, lacks_leader};
 pub use observer::{NodeObserver, SnapshotOffer};
 
-/// How long a stop waits for another leader.
+/// How long a graceful stop waits for the leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A running node. If it is dropped, it ends immediately, as in a crash.
+/// A running node. Dropping it stops it immediately, as in a crash.
 pub struct RunningNode<R> {
     /// The driver on its threads.
     pub replica: Replica<R>,
@@ -43,8 +43,8 @@ impl<R: Send + 'static> RunningNode<R> {
         self.net.transport().is_some()
     }
 
-    /// Transfers the leadership, if this node has it and there is another voter. Then stops as
-    /// [`RunningNode::end`] does.
+    /// Transfers leadership, if this node is the leader and there is another voter, then stops like
+    /// [`RunningNode::end`].
     pub async fn stop(&self) -> Ending {
         if !self.replica.has_ended() {
             self.transfer_leadership().await;
@@ -52,19 +52,19 @@ impl<R: Send + 'static> RunningNode<R> {
         self.end().await
     }
 
-    /// Answers all callers that wait, makes the state durable and closes the connections.
+    /// Completes all pending calls, makes the state durable and closes the connections.
     pub async fn end(&self) -> Ending {
         let ending = self.replica.stop().await;
         if let Net::Grpc(transport) = &self.net {
             let transport = Arc::clone(transport);
             let closed = self.runtime.handle().spawn(async move { transport.shutdown().await });
-            // The shutdown has its own time limits. An error means that the runtime has ended.
+            // The shutdown has its own timeouts. An error means that the runtime is gone.
             let _ = closed.await;
         }
         ending
     }
 
-    /// Waits until the threads of an ended node have stopped and have freed what their tasks held.
+    /// Waits until a stopped node's threads have exited and released their resources.
     pub async fn close(self) {
         let RunningNode { replica, handle, observer, net, runtime } = self;
         drop((replica, handle, observer, net));
@@ -92,12 +92,12 @@ pub(crate) enum Net {
     Alone,
     /// The default transport.
     Grpc(Arc<GrpcTransport>),
-    /// A transport that the embedding program supplied.
+    /// A custom transport.
     Other(Arc<dyn Transport>),
 }
 
 impl Net {
-    /// The default transport; empty if the node does not use it.
+    /// The gRPC transport; dangling if the node does not use it.
     pub fn grpc(&self) -> Weak<GrpcTransport> {
         match self {
             Net::Grpc(transport) => Arc::downgrade(transport),

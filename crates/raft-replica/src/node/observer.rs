@@ -13,27 +13,27 @@ use crate::settings::{SettingNames, Settings};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 
-/// Logs the notices of the replica, updates the transport's list of peers, and passes each notice
-/// to the observer of the user.
+/// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
+/// user's observer.
 pub struct NodeObserver {
     link: Mutex<Link>,
-    /// The names of members, from the state at the start and from memberships.
+    /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
     /// The last offer that [`NodeObserver::take_snapshot_offer`] has not returned yet.
     offer: Mutex<Option<SnapshotOffer>>,
-    /// The observer of the user.
+    /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
 }
 
-/// An offer of a snapshot by the leader.
+/// A snapshot offer from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// Whether the disk has space for it.
     pub fits: bool,
 }
 
-/// The transport, when the node has connected it.
+/// The transport, once the node has connected it.
 enum Link {
     /// There is no transport yet. Holds the last membership that was reported.
     Awaited(Option<Membership>),
@@ -57,8 +57,8 @@ impl NodeObserver {
         lock(&self.offer).take()
     }
 
-    /// Sets the transport, whose list of peers is updated from now on. The list begins with
-    /// `found`, unless another membership was reported before.
+    /// Sets the transport, and keeps its peers up to date from now on. The peers are initially
+    /// those in `found`, unless another membership has already been reported.
     pub(crate) fn connect(&self, transport: Arc<dyn Transport>, found: &Membership) {
         let mut link = lock(&self.link);
         let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };

@@ -1,9 +1,9 @@
 //! A replica: the driver's workers on threads, with a transport and a clock.
 //!
-//! It runs the [driver](raft_driver) for any [`StateMachine`]. Each worker has a thread of its
-//! own, or shares one ([`Threads`]). The thread sleeps while the worker's inbox is empty. When it
-//! wakes, it handles everything in the inbox. The Raft worker never waits for a disk, so other
-//! threads run it too; see this module's `shared.rs`.
+//! A replica runs the [driver](raft_driver) for any [`StateMachine`]. Each worker has a dedicated
+//! or a shared thread ([`Threads`]), which sleeps while the worker's inbox is empty and drains the
+//! inbox when it wakes. The Raft worker never blocks on a disk, so other threads run it too; see
+//! `shared.rs`.
 //!
 //! ```text
 //!   ReplicaHandle ─ requests ─▶ ┌ Raft ┐ ─ frames ─▶ transport
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A [`Replica`] ends when it is stopped, when the protocol requires it, or when a worker fails.
-//! [`Replica::wait`] returns the reason. In each case all waiting callers get an answer.
+//! [`Replica::wait`] returns the reason. In every case, all pending calls get a response.
 
 mod observer;
 mod shared;
@@ -41,11 +41,11 @@ pub use traces::{Span, Trace};
 
 use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 
-/// Handles the events of a transport before the call returns. It may call `send` of the same
-/// transport, so the caller must not hold a lock that `send` needs.
+/// Handles a transport event synchronously. It may call `send` on the same transport, so the caller
+/// must not hold a lock that `send` needs.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
-/// A running replica. It stops when it is dropped. [`Replica::stop`] also waits for the end.
+/// A running replica. Dropping it stops it; [`Replica::stop`] also waits until it has ended.
 pub struct Replica<R> {
     shared: Arc<Shared<R>>,
     ending: watch::Receiver<Option<Ending>>,
@@ -54,7 +54,7 @@ pub struct Replica<R> {
 /// Why a replica ended.
 #[derive(Clone, Debug)]
 pub enum Ending {
-    /// It was stopped. All that it had applied is durable.
+    /// It was stopped. Everything it had applied is durable.
     Stopped,
     /// The protocol required it. The node must not be started again with the same data.
     Dismissed(StopReason),
@@ -76,12 +76,12 @@ impl fmt::Display for Ending {
 }
 
 impl<R: Send + 'static> Replica<R> {
-    /// Opens the workers from what the disks hold and starts their threads. The replica sends
-    /// nothing before [`Replica::connect`].
+    /// Recovers the workers from disk and starts their threads. The replica sends nothing before
+    /// [`Replica::connect`].
     ///
     /// # Errors
     ///
-    /// As those of [`Workers::open`], or if the system refuses to start a thread.
+    /// The errors of [`Workers::open`], or if a thread cannot be spawned.
     ///
     /// # Panics
     ///
@@ -129,13 +129,13 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// # Panics
     ///
-    /// If there is a transport already.
+    /// If a transport is already set.
     pub fn connect(&self, transport: Arc<dyn Transport>) {
         self.shared.connect(transport);
     }
 
-    /// Returns the receiver of the transport's events. It has only a weak reference to the replica,
-    /// since the replica owns the transport, which owns the receiver.
+    /// Returns the sink for the transport's events. It holds only a weak reference to the replica,
+    /// since the replica owns the transport, which owns the sink.
     pub fn events(&self) -> EventSink {
         let shared = Arc::downgrade(&self.shared);
         Box::new(move |event| {
@@ -150,12 +150,12 @@ impl<R: Send + 'static> Replica<R> {
         ReplicaHandle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Whether it has ended, for any reason.
+    /// Whether the replica has ended, for any reason.
     pub fn has_ended(&self) -> bool {
         self.ending.borrow().is_some()
     }
 
-    /// Waits until it has ended, for any reason.
+    /// Waits until the replica has ended, for any reason.
     pub fn wait(&self) -> impl Future<Output = Ending> + Send + use<R> {
         let mut ending = self.ending.clone();
         async move {
@@ -166,8 +166,8 @@ impl<R: Send + 'static> Replica<R> {
         }
     }
 
-    /// Stops it. All callers that wait are answered, and the state is made durable. The
-    /// leadership is not transferred; see [`ReplicaHandle::transfer_leadership`].
+    /// Stops the replica: completes all pending calls and makes the state durable. Does not
+    /// transfer leadership; see [`ReplicaHandle::transfer_leadership`].
     pub async fn stop(&self) -> Ending {
         self.shared.stop();
         self.wait().await
@@ -183,9 +183,9 @@ impl<R> Drop for Replica<R> {
 /// Sends requests to a running replica. Clones use the same replica. Any thread or task can use
 /// it, with any async runtime.
 ///
-/// Each call returns by its timeout, and must be polled until then. A call that is dropped
-/// earlier is not cancelled: its write may still be done. The replica may do some of its work
-/// on the caller's thread while the call is polled.
+/// Each call returns within its timeout, and must be polled until then. Dropping a call does not
+/// cancel it: its write may still be applied. The replica may do some of its work on the caller's
+/// thread while the call is polled.
 pub struct ReplicaHandle<R> {
     shared: Arc<Shared<R>>,
 }
@@ -216,8 +216,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Waits until the local state includes all writes that any node acknowledged before this
-    /// call. Returns the index that is applied then.
+    /// Waits until the local state includes all writes that any node acknowledged before this call
+    /// (ReadIndex). Returns the applied index at that point.
     ///
     /// # Errors
     ///
@@ -245,8 +245,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Transfers the leadership to a voter, or to the most suitable one. Returns the new
-    /// leader. This works only on the current leader.
+    /// Transfers leadership to the given voter, or to the most suitable one, and returns the new
+    /// leader. This works only on the leader.
     ///
     /// # Errors
     ///
@@ -262,7 +262,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// This node's role and the current leader, to be read or waited for.
+    /// A watch channel with this node's role and the current leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.subscribe()
     }
@@ -273,7 +273,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.shared.status()
     }
 
-    /// How many calls have no answer yet.
+    /// The number of calls in flight.
     pub fn pending_calls(&self) -> u64 {
         self.shared.pending_calls()
     }
@@ -299,32 +299,32 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let (caller, answer) = oneshot::channel();
         let is_alone = self.shared.submit(body, timeout, caller)?;
         if !is_alone {
-            // Requests that arrive together share a run of the Raft worker: one write to the
-            // log, one frame to each peer, one round of reads.
+            // Batch requests that arrive together into one run of the Raft worker: one log write,
+            // one frame to each peer, one ReadIndex round.
             let if_dropped = WakeRaft(&self.shared);
             let_others_run().await;
             std::mem::forget(if_dropped);
         }
         self.shared.run_raft();
-        // The caller is dropped without an answer when the replica ends.
+        // The sender is dropped without a response when the replica ends.
         let result = answer.await.unwrap_or(Err(RequestError::Unknown(Unknown::Stopping)));
         Ok(result?)
     }
 }
 
-/// Why a request has no result.
+/// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// It was not admitted, and nothing of it was done.
+    /// The request was not admitted, and had no effect.
     #[error(transparent)]
     TooMany(#[from] TooManyRequests),
-    /// It was admitted, and failed.
+    /// The request was admitted, and failed.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// If a call is dropped before it has run the Raft worker, this wakes the worker's own thread. The
-/// thread that drops the call may hold locks, so it must not run the worker itself.
+/// Wakes the Raft worker's own thread if a call is dropped before it has run the worker. The
+/// dropping thread may hold locks, so it must not run the worker itself.
 struct WakeRaft<'a, R>(&'a Shared<R>);
 
 impl<R> Drop for WakeRaft<'_, R> {
@@ -333,7 +333,7 @@ impl<R> Drop for WakeRaft<'_, R> {
     }
 }
 
-/// Lets the other tasks that are ready on this thread run first, in any async runtime.
+/// Yields once to the other ready tasks on this thread, in any async runtime.
 async fn let_others_run() {
     let mut have_run = false;
     poll_fn(|context| {
@@ -346,15 +346,15 @@ async fn let_others_run() {
     .await;
 }
 
-/// Waits for all threads, answers the callers that still wait, and returns why the replica ended.
+/// Joins all threads, completes the remaining calls, and publishes why the replica ended.
 fn supervise<R>(
     shared: &Shared<R>,
     mut threads: Vec<(bool, Started<R>)>,
     ending: &watch::Sender<Option<Ending>>,
 ) {
     let mut failure = None;
-    // The log's thread comes last, since it may hang with its disk. The callers at the other
-    // workers get their answers before that.
+    // Join the log thread last, since its disk may hang. Calls waiting on the other workers
+    // complete before that.
     threads.sort_by_key(|(writes_log, _)| *writes_log);
     for (number, (writes_log, thread)) in threads.into_iter().enumerate() {
         if writes_log && number > 0 {
@@ -373,7 +373,7 @@ fn supervise<R>(
         }
     }
     shared.end_calls();
-    // A panic of the Raft worker is the cause of a failure after it.
+    // A panic of the Raft worker is the root cause of any later failure.
     if let Some(message) = shared.panicked.get() {
         failure = Some(Ending::Panicked(message.clone()));
     }

@@ -2,11 +2,10 @@
 //!
 //! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
 //! are also trace events with the target [`TRACE_TARGET`]: `turn` for each run that had work,
-//! `asked` for each request, and `answered` for answers that are sent together. They show how a
-//! request passes through the threads of several nodes.
-//! Their field `at_us` is the system time in microseconds since 1970, so that events of several
-//! processes on one machine can be compared. For a run it is the time of its end. Without a
-//! subscriber they cost almost nothing.
+//! `asked` for each request, and `answered` for each batch of responses. They show how a request
+//! passes through the threads of several nodes. Their field `at_us` is the Unix time in
+//! microseconds (for a run, its end), so events of several processes on one machine can be
+//! compared. Without a subscriber they cost almost nothing.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,9 +18,8 @@ use raft_driver::queues::{Notice, Output};
 /// The target of the trace events. Their level is `trace`.
 pub const TRACE_TARGET: &str = "balsa::turns";
 
-/// Gets the events of a replica. It is called on the threads of the workers, of callers and of the
-/// transport. So it must not block, and must not call the replica except for its status. The
-/// default methods do nothing.
+/// Receives a replica's events. It is called on worker, caller and transport threads, so it must
+/// not block, and must not call the replica except for its status. The default methods do nothing.
 pub trait Observer: Send + Sync {
     /// Called for each event for logs and metrics.
     fn notice(&self, notice: &Notice) {
@@ -33,12 +31,13 @@ pub trait Observer: Send + Sync {
         let _ = (worker, took);
     }
 
-    /// Whether the replica follows [traced](super::Trace) requests. It is asked once, at the start.
+    /// Whether the replica records spans for [traced](super::Trace) requests. Called once, at
+    /// startup.
     fn wants_spans(&self) -> bool {
         false
     }
 
-    /// Called after each step of a traced request, also of one that another member has received.
+    /// Called after each step of a traced request, even one that another member received.
     fn span(&self, span: &Span) {
         let _ = span;
     }
@@ -75,7 +74,7 @@ pub(super) fn trace_request() {
     }
 }
 
-/// Traces that this number of requests is about to be answered.
+/// Traces a batch of responses that is about to be sent.
 pub(super) fn trace_answers(requests: usize) {
     if enabled!(target: TRACE_TARGET, Level::TRACE) {
         trace!(target: TRACE_TARGET, at_us = now_us(), requests, "answered");

@@ -4,9 +4,9 @@
 //! the shared inboxes, run the worker, and route its output to the other workers, to peers and
 //! to callers.
 //!
-//! Four workers wait for disks, and each is run by one thread only. The Raft worker never waits. So
-//! a thread that has put something into its inbox runs it directly, unless another thread is
-//! running it. This is faster than to wake the worker's own thread.
+//! Four workers block on disks, and each runs on one thread only. The Raft worker never blocks, so
+//! a thread that adds to its inbox runs it inline, unless another thread is already running it.
+//! This is faster than waking the worker's own thread.
 //!
 //! ```text
 //!   a caller's thread ──┐
@@ -37,22 +37,23 @@ use raft_driver::request::{
 };
 use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 
-/// How often one thread runs the Raft worker in a row before it returns to its own work.
+/// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
+/// work.
 const MAX_RAFT_RUNS: usize = 4;
 
-/// The longest time that a request may take. It keeps deadlines within the clock's range.
+/// The maximum timeout of a request. It keeps deadlines within the clock's range.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// When there was no input for this time, the log store and the state machine do background work.
+/// After this long without input, the log store and the state machine do background work.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
-/// Sends the answer to the caller of a request.
+/// Sends the response to the caller of a request.
 type Caller<R> = oneshot::Sender<Result<Done<R>, RequestError>>;
 
 /// Which workers share a thread.
 ///
-/// The Raft and the log worker should not: while a disk hangs, the log worker hangs too, and the
-/// Raft worker has to notice that (docs/rules.md, rule 12).
+/// The Raft worker and the log worker should not: a hung disk blocks the log worker, and the Raft
+/// worker has to detect that (docs/rules.md, rule 12).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Threads(pub Vec<Vec<Worker>>);
 
@@ -93,7 +94,7 @@ impl Clock {
         Clock(Instant::now())
     }
 
-    /// The time now.
+    /// The current time.
     pub fn now(&self) -> Time {
         self.at(Instant::now())
     }
@@ -102,7 +103,7 @@ impl Clock {
         Time(0).after(instant.saturating_duration_since(self.0))
     }
 
-    /// How long to wait for a time; `None` if it never comes.
+    /// The duration until `time`; `None` if it never comes.
     fn until(&self, time: Time) -> Option<Duration> {
         (time != Time::NEVER).then(|| time.since(self.now()))
     }
@@ -132,15 +133,14 @@ struct Raft {
 pub struct Shared<R> {
     /// The clock of all workers.
     clock: Clock,
-    /// The input that no thread has taken yet. Locked only for short moments.
+    /// The input that no thread has taken yet. Locked only briefly.
     inboxes: Mutex<Inboxes>,
     /// Locked while the worker runs, which takes microseconds.
     raft: Mutex<Raft>,
-    /// Locked by the thread that runs the Raft worker, until the output is routed. So outputs are
-    /// routed in the order of the runs.
+    /// Held by the thread that runs the Raft worker until the output is routed, so that outputs are
+    /// routed in order.
     raft_buffers: Mutex<Buffers<R>>,
-    /// `None` when the replica has ended. A caller whose sender is dropped gets the error that the
-    /// outcome is unknown.
+    /// `None` once the replica has ended. A caller whose sender is dropped gets an unknown outcome.
     calls: Mutex<Option<PendingCalls<Caller<R>>>>,
     last_call: AtomicU64,
     /// This node's role and the current leader.
@@ -158,7 +158,7 @@ pub struct Shared<R> {
 }
 
 impl<R> Shared<R> {
-    /// The state at a start: there are no callers, and there is no transport yet.
+    /// The state at startup: no callers, and no transport yet.
     pub fn new(
         clock: Clock,
         raft_worker: RaftWorker,
@@ -204,13 +204,13 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Makes all threads end.
+    /// Signals all threads to exit.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
         Worker::ALL.into_iter().for_each(|worker| self.wake(worker));
     }
 
-    /// Whether all threads must end.
+    /// Whether the threads must exit.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst)
     }
@@ -220,13 +220,12 @@ impl<R> Shared<R> {
         lock(&self.raft).worker.status()
     }
 
-    /// How many requests have no answer yet.
+    /// The number of requests in flight.
     pub fn pending_calls(&self) -> u64 {
         lock(&self.calls).as_ref().map_or(0, PendingCalls::count)
     }
 
-    /// Answers all waiting callers with the error that the outcome is unknown, and admits no more
-    /// requests.
+    /// Fails all pending calls with an unknown outcome, and admits no more requests.
     pub fn end_calls(&self) {
         drop(lock(&self.calls).take());
     }
@@ -274,7 +273,7 @@ impl<R> Shared<R> {
         self.run_raft();
     }
 
-    /// Informs the protocol that disk space is needed. On return, the Raft worker has handled that.
+    /// Tells the protocol that disk space is needed. Returns after the Raft worker has handled it.
     pub fn reclaim_space(&self, is_space_short: bool) {
         lock(&self.inboxes).raft.completions.push_back(Event::ReclaimSpace { is_space_short });
         self.wait_and_run_raft();
@@ -290,7 +289,7 @@ impl<R> Shared<R> {
     ///
     /// # Errors
     ///
-    /// As those of `run`. Then the output is not routed: nothing may be acknowledged.
+    /// The errors of `run`. The output is then not routed: nothing may be acknowledged.
     fn run(
         &self,
         worker: Worker,
@@ -323,8 +322,8 @@ impl<R> Shared<R> {
         spans.iter().for_each(|span| self.observer.span(span));
     }
 
-    /// Runs the Raft worker while there is input, unless another thread does. To be called
-    /// after something was put into its inbox.
+    /// Runs the Raft worker while there is input, unless another thread is running it. Call this
+    /// after adding to its inbox.
     pub fn run_raft(&self) {
         self.run_raft_with(|| match self.raft_buffers.try_lock() {
             Ok(buffers) => Some(buffers),
@@ -347,9 +346,9 @@ impl<R> Shared<R> {
         raft.thread_wakes_at
     }
 
-    /// Answers all callers that wait at the Raft worker, when the replica has stopped.
+    /// Completes all calls waiting on the Raft worker, after the replica has stopped.
     fn abandon_raft(&self, output: &mut Output<R>) {
-        // Waits for a run that has begun.
+        // Waits for a run in progress.
         let mut buffers = lock(&self.raft_buffers);
         if self.panicked.get().is_none() {
             self.take_input(Worker::Raft, &mut buffers.inboxes);
@@ -388,12 +387,12 @@ impl<R> Shared<R> {
             }
             result
         };
-        // A panic ends the replica, and not this thread, which may be a caller's or the
-        // transport's.
+        // A panic ends the replica but not this thread, which may belong to a caller or the
+        // transport.
         match catch_unwind(AssertUnwindSafe(|| self.run(Worker::Raft, buffers, run))) {
             Ok(result) => result.expect("the Raft worker does no I/O"),
             Err(panic) => {
-                // The first panic counts.
+                // The first panic wins.
                 let _ = self.panicked.set(panic_message(panic.as_ref()));
                 self.stop();
                 false
@@ -428,7 +427,7 @@ impl<R> Shared<R> {
         }
     }
 
-    /// Gives notices to the observer and answers to callers.
+    /// Delivers notices to the observer and responses to callers.
     fn answer(&self, outgoing: &mut Outgoing<R>) {
         for notice in outgoing.notices.drain(..) {
             if let Notice::RoleChanged { role, term, leader } = notice {
@@ -444,12 +443,12 @@ impl<R> Shared<R> {
             drop(calls);
             observer::trace_answers(answered.len());
             for (caller, result) in answered {
-                // A caller that no longer waits needs no answer.
+                // The caller may be gone.
                 let _ = caller.send(result);
             }
         }
         if let Some(reason) = outgoing.stop.take() {
-            // The first reason counts.
+            // The first reason wins.
             let _ = self.stop_reason.set(reason);
             self.stop();
         }
@@ -467,8 +466,8 @@ pub struct WorkerThread<R> {
     last_work: Instant,
 }
 
-/// A thread that was started. When it ends, it returns its workers, so that the clients that still
-/// wait there can be answered.
+/// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
+/// completed.
 pub type Started<R> = JoinHandle<(WorkerThread<R>, Result<(), Fatal>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
@@ -476,7 +475,7 @@ impl<R: Send + 'static> WorkerThread<R> {
     ///
     /// # Errors
     ///
-    /// If the system refuses to start a thread.
+    /// If the thread cannot be spawned.
     pub fn start(
         shared: &Arc<Shared<R>>,
         names: &[Worker],
@@ -514,8 +513,8 @@ impl<R> WorkerThread<R> {
         }
     }
 
-    /// Runs each worker once, if it has work. Returns whether one had. At a stop, only the log
-    /// and the apply worker finish what waits for them.
+    /// Runs each worker that has work once, and returns whether any had. During a stop, only the
+    /// log and apply workers drain their inboxes.
     fn run_each(&mut self, is_stopping: bool) -> Result<bool, Fatal> {
         let mut had_work = self.runs_raft && !is_stopping && self.shared.wait_and_run_raft();
         for (name, worker) in &mut self.workers {
@@ -554,8 +553,8 @@ impl<R> WorkerThread<R> {
         Ok(())
     }
 
-    /// Ends the workers after their thread: makes their data durable, unless `has_failed`, and
-    /// answers the callers that wait at them.
+    /// Closes the workers after their thread has exited: makes their data durable, unless
+    /// `has_failed`, and completes the calls waiting on them.
     ///
     /// # Errors
     ///
@@ -574,13 +573,13 @@ impl<R> WorkerThread<R> {
         if runs_raft {
             shared.abandon_raft(&mut output);
         }
-        // The stores are closed by now, so that a caller that gets its answer may open them.
+        // The stores are closed by now, so a caller that gets its response may reopen them.
         shared.answer(&mut output.outgoing);
         result
     }
 }
 
-/// Stops the other threads when this one ends, also by a panic.
+/// Stops the other threads when this one exits or panics.
 struct StopOthers<R>(Arc<Shared<R>>);
 
 impl<R> Drop for StopOthers<R> {
@@ -589,8 +588,8 @@ impl<R> Drop for StopOthers<R> {
     }
 }
 
-/// Locks a mutex even if a thread has panicked while it held the lock. The data is still
-/// consistent, since no code that can panic changes it in several steps.
+/// Locks a mutex, ignoring poisoning. The data is still consistent, since no code that can panic
+/// changes it in several steps.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }

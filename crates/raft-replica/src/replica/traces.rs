@@ -19,8 +19,8 @@
 //! | `read index` | the member has a linearizable read | its state may be read |
 //! | `failed`, `change` | the member has the request | it has the error, or has changed members or leader |
 //!
-//! The workers know nothing of traces. The [`Tracer`] reads their output after each run, and adds
-//! the ids of traces to the frames that leave. Nothing of a trace is written to the log.
+//! The workers know nothing about traces. The [`Tracer`] inspects their output after each run, and
+//! adds trace ids to outgoing frames. No trace data is written to the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -33,8 +33,8 @@ use super::lock;
 use raft_driver::queues::{ApplyItem, Output};
 use raft_driver::request::{CallId, Done, RequestError};
 
-/// How many traced entries are remembered, and as many forwarded writes. Above that the oldest are
-/// forgotten, and their traces lack spans.
+/// The maximum number of traced entries, and of traced forwarded writes. Beyond that the oldest are
+/// evicted, and their traces miss spans.
 const MAX_REMEMBERED: usize = 16_384;
 
 tokio::task_local! {
@@ -63,7 +63,7 @@ pub struct Span {
 #[derive(Debug)]
 pub struct Trace {
     context: TraceContext,
-    /// When the first request was made, and when the last one was answered.
+    /// When the first request was made, and when the last one completed.
     times: Mutex<(Option<SystemTime>, Option<SystemTime>)>,
 }
 
@@ -89,7 +89,7 @@ impl Trace {
         lock(&self.times).0
     }
 
-    /// When the last request was answered.
+    /// When the last request completed.
     pub fn last_answer(&self) -> Option<SystemTime> {
         lock(&self.times).1
     }
@@ -102,9 +102,9 @@ impl Trace {
 /// The traced requests and entries of a replica.
 #[derive(Debug, Default)]
 pub(super) struct Tracer {
-    /// The requests of this member's clients that have no answer yet.
+    /// The in-flight requests of this member's clients.
     calls: BTreeMap<CallId, (Arc<Trace>, SystemTime)>,
-    /// Forwarded writes that are no entries yet, on the follower and on the leader.
+    /// Forwarded writes that are not yet log entries, on the follower and on the leader.
     forwarded: BTreeMap<RequestId, OpenSpan>,
     /// The `commit` span of each entry. It stays after its end, since a slow follower may get the
     /// entry later.
@@ -145,7 +145,7 @@ impl OpenSpan {
 }
 
 impl Tracer {
-    /// Notes a request, if the current task is traced.
+    /// Records a request, if the current task is traced.
     pub fn submitted(tracer: &Mutex<Tracer>, call: CallId) {
         let Some(trace) = Trace::current() else { return };
         let now = SystemTime::now();
@@ -153,7 +153,7 @@ impl Tracer {
         lock(tracer).calls.insert(call, (trace, now));
     }
 
-    /// Notes the traced writes in a frame of a peer.
+    /// Records the traced writes in a frame from a peer.
     pub fn received(&mut self, frame: &Frame, now: SystemTime) {
         for TracedWrite { index, context } in &frame.traces {
             match &frame.body {
@@ -304,7 +304,7 @@ impl Tracer {
     }
 }
 
-/// Adds a span, unless the key has one. If there are too many, the older half is forgotten.
+/// Adds a span, unless the key has one. Evicts the older half when the map is full.
 fn remember<K: Ord>(spans: &mut BTreeMap<K, OpenSpan>, key: K, span: OpenSpan) {
     spans.entry(key).or_insert(span);
     if spans.len() > MAX_REMEMBERED {

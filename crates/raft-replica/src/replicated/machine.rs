@@ -1,7 +1,7 @@
 //! The state machine of a [`Replicated`] state.
 //!
-//! The state is only in memory. A start reads it from the newest snapshot and applies the log after
-//! it. The log is never purged beyond that snapshot.
+//! The state is only in memory. On startup the node loads the newest snapshot and replays the log
+//! after it. The log is never purged beyond that snapshot.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -33,11 +33,11 @@ pub struct Machine<S> {
 pub struct Reader<S>(Arc<Current<S>>);
 
 struct Current<S> {
-    /// A snapshot that is being written shares this state, so the next apply changes a copy. The
-    /// lock is held while code of the user runs, which may take arbitrarily long.
+    /// Copy-on-write: a snapshot in progress shares this state, so the next apply clones it. The
+    /// lock is held while user code runs, which may take arbitrarily long.
     state: RwLock<Arc<S>>,
-    /// Has a lock of its own, because the transport reads it: a node whose state is locked for
-    /// long must still talk to its peers.
+    /// Locked separately, because the transport reads it: a node whose state is locked for a long
+    /// time must still talk to its peers.
     applied: Mutex<SnapshotMeta>,
 }
 
@@ -172,7 +172,7 @@ impl<S: Replicated> SnapshotJob for Snapshot<S> {
 }
 
 impl<S> Reader<S> {
-    /// Reads the state; `None` if it is invalid, because applying a command has panicked.
+    /// Reads the state; `None` if it is poisoned because applying a command panicked.
     pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
         let state = self.0.state.read().ok()?;
         Some(look(&state))

@@ -1,4 +1,4 @@
-//! Replicates a state that the caller defines.
+//! Replicates a user-defined state.
 //!
 //! ```text
 //!   ReplicatedNode ── write ──▶ encode ──▶ (the log) ──▶ Machine ── apply ──▶ the state
@@ -58,24 +58,23 @@ use machine::{FORMAT, Machine, Reader};
 /// }
 /// ```
 ///
-/// A new cluster begins with the default state. The state is in memory, on every node; log and
-/// snapshots are on disk. A state that does not fit in memory implements
-/// [`raft_storage::StateMachine`] instead, and runs on a [`Replica`](crate::replica::Replica).
+/// A new cluster starts from the default state. Every node keeps the state in memory, and the log
+/// and snapshots on disk. For a state that does not fit in memory, implement
+/// [`raft_storage::StateMachine`] instead and use [`Builder::open`].
 ///
 /// # Versions
 ///
 /// Commands and states are encoded with [postcard](https://docs.rs/postcard), which does not write
-/// field names. Old commands stay in the log, and later versions of the program read them. So
-/// change the types only by adding variants at the end of an enum. A node that finds an unknown
-/// command stops with a message to upgrade it. Upgrade all nodes before one of them writes a new
-/// command.
+/// field names. Old commands stay in the log, where later versions of the program read them, so
+/// change the types only by appending enum variants. A node that finds an unknown command stops and
+/// asks to be upgraded. Upgrade all nodes before any of them writes a new command.
 ///
-/// What a command does, and the default state, must never change: a start applies the log since
-/// the newest snapshot again, and the nodes take their snapshots at different entries. Add a new
-/// command instead.
+/// The effect of a command and the default state must never change: a restart replays the log since
+/// the newest snapshot, and nodes take their snapshots at different entries. Add a new command
+/// instead.
 ///
-/// To change the type of the state, implement [`Replicated::restore`] so that it also reads
-/// the snapshots of the version before.
+/// To change the type of the state, implement [`Replicated::restore`] so that it also reads the
+/// previous version's snapshots.
 pub trait Replicated:
     Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static
 {
@@ -87,10 +86,10 @@ pub trait Replicated:
 
     /// Applies a command.
     ///
-    /// The result must depend only on the state and the command, or the nodes will differ. It must
-    /// not depend on a clock, on random numbers, or on the order of a `HashMap`; the command must
-    /// contain such values. An invalid command should be answered by a reply that says so. A panic
-    /// ends the node, and every other node that applies the command.
+    /// This must be deterministic, or the nodes will diverge: the result may depend only on the
+    /// state and the command, not on a clock, random numbers or the order of a `HashMap`. Put such
+    /// values into the command. Report an invalid command in the reply: a panic stops this node,
+    /// and every other node that applies the command.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Encodes the state for a snapshot.
@@ -107,7 +106,7 @@ pub trait Replicated:
     ///
     /// # Errors
     ///
-    /// If it cannot be decoded. Then the node does not start.
+    /// If the snapshot cannot be decoded. The node then fails to start.
     fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
         decode(snapshot)
     }
@@ -128,8 +127,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Box<dyn Error + Send +
 /// A running node of a [`Replicated`] state. Put it into an [`Arc`] to share it
 /// among tasks.
 ///
-/// Every node of the cluster accepts writes and reads. A node that is dropped ends immediately, as
-/// in a crash; no acknowledged write is lost.
+/// Every node of the cluster accepts writes and reads. Dropping a node stops it immediately, as in
+/// a crash; no acknowledged write is lost.
 ///
 /// ```no_run
 /// # use serde::{Deserialize, Serialize};
@@ -160,7 +159,7 @@ pub struct ReplicatedNode<S: Replicated> {
     max_command_bytes: usize,
 }
 
-/// Why a write, a read or a membership change failed, by what the caller must do.
+/// Why a write, a read or a membership change failed, grouped by what the caller must do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicationError {
     /// The request was not executed and will not be. Retry it, on this node or another.
@@ -189,7 +188,7 @@ impl From<CallError> for ReplicationError {
 }
 
 impl<S: Replicated> ReplicatedNode<S> {
-    /// Settings to start a node with.
+    /// A builder with the default settings.
     pub fn builder() -> Builder<S> {
         Builder::default()
     }
@@ -225,10 +224,10 @@ impl<S: Replicated> ReplicatedNode<S> {
         Ok(self.running.handle.write(FORMAT, encoded.into()).await?)
     }
 
-    /// Reads the state. It includes every write that was acknowledged before, on any node.
+    /// Reads the state linearizably: it includes every write that any node has acknowledged.
     ///
-    /// This node applies no command until `read` returns, so clone the parts that take long to
-    /// process. `read` must not read the node again: it would wait for itself.
+    /// This node applies no command until `read` returns, so clone whatever takes long to process.
+    /// `read` must not read the node again, which would deadlock.
     ///
     /// # Errors
     ///
@@ -238,8 +237,8 @@ impl<S: Replicated> ReplicatedNode<S> {
         self.read_local(read)
     }
 
-    /// Reads the local state, which may be behind. Needs no other node. For `read`, the rules of
-    /// [`ReplicatedNode::read`] apply.
+    /// Reads the local state, which may be stale, without contacting other nodes. The rules of
+    /// [`ReplicatedNode::read`] apply to `read`.
     ///
     /// # Errors
     ///
@@ -286,14 +285,14 @@ impl<S: Replicated> ReplicatedNode<S> {
         self.change_members(MemberChange::Remove(id)).await.map(drop)
     }
 
-    /// Makes a membership change through the leader. Returns the id of the member that it is about.
+    /// Changes the membership through the leader. Returns the id of the affected member.
     ///
     /// # Errors
     ///
     /// See [`ReplicationError`].
     pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
         if matches!(change, MemberChange::Add { .. }) && !self.running.has_transport() {
-            // The new member could not join, and without it there would be no majority.
+            // The new member could not join, and without it there would be no quorum.
             let text = "this node does not listen for peers: start it with \
                         `Builder::listen_peer`";
             return Err(ReplicationError::Rejected(text.to_owned()));
@@ -309,7 +308,7 @@ impl<S: Replicated> ReplicatedNode<S> {
         Err(CallError::Request(error).into())
     }
 
-    /// The Raft replica of this node, for its status and for a transfer of the leadership.
+    /// This node's Raft replica, for its status and for leader transfers.
     pub fn replica(&self) -> &ReplicaHandle<S::Reply> {
         &self.running.handle.replica
     }
@@ -319,14 +318,14 @@ impl<S: Replicated> ReplicatedNode<S> {
         self.running.replica.wait().await
     }
 
-    /// Stops the node: transfers the leadership if this node is the leader, answers all callers
-    /// that wait, and closes the connections. Then the data directory is free.
+    /// Stops the node: transfers leadership if this node is the leader, completes all pending
+    /// calls, closes the connections and releases the data directory.
     pub async fn stop(&self) -> Ending {
         self.running.stop().await
     }
 }
 
-/// The settings of a node with a state that the caller defines.
+/// Settings for a node with a [`Replicated`] state.
 impl<S: Replicated> Builder<S> {
     /// Keeps log and snapshots in memory too, for tests. Such a member must not be restarted, since
     /// its votes are lost; the other members reject it.
@@ -335,9 +334,10 @@ impl<S: Replicated> Builder<S> {
         self
     }
 
-    /// Starts the node. With other [initial members](Builder::initial_members), it listens for its peers at
-    /// its own address in that list, unless [`Builder::listen_peer`] sets another one. On
-    /// return the node runs, but there may be no leader yet; writes and reads wait for one.
+    /// Starts the node. If there are other [initial members](Builder::initial_members), it listens
+    /// for peers on its own address in that list, unless [`Builder::listen_peer`] sets another one.
+    /// On return the node is running, but there may be no leader yet; writes and reads wait for
+    /// one.
     ///
     /// # Errors
     ///
@@ -364,7 +364,7 @@ impl<S: Replicated> Builder<S> {
     }
 }
 
-/// The address to listen at for a member with this peer URL.
+/// The listen address for a member with this peer URL.
 fn listen_address(url: &String) -> Result<ListenAddress, StartError> {
     if let Some(("unix" | "unixs", path)) = url.split_once("://") {
         return Ok(ListenAddress::Unix(path.into()));

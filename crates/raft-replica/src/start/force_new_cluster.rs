@@ -1,9 +1,10 @@
-//! Makes a new cluster of one member after the majority is lost. This
-//! module has the checks and log messages; the [driver](raft_driver) changes the membership.
+//! Forces a single-member cluster after a loss of quorum. This module has the checks and log
+//! messages; the [driver](raft_driver) changes the membership.
 //!
-//! Operators often leave the setting in a unit file or a manifest. At a later start it would remove
-//! the members that were added since then. So a file in the data directory records that a new cluster
-//! was made, and nothing is done while it exists. Only a start without the setting deletes the file.
+//! Operators often leave the setting in a unit file or a manifest, where it would remove newly
+//! added members on a later start. So a marker file in the data directory records that a new
+//! cluster was forced, and the setting is ignored while the file exists. Only a start without the
+//! setting deletes the file.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -21,16 +22,16 @@ use crate::node::NodeHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 
-/// The file that records that a new cluster was made.
+/// The marker file.
 const DONE: &str = "new-cluster-forced";
 
-/// Returns whether this start must make a new cluster, and logs which members will be removed.
-/// Without the setting, deletes the file that records an earlier new cluster. `found` is the end of
-/// the node's log with the membership there.
+/// Returns whether this start must force a new cluster, and logs which members will be removed.
+/// Without the setting, deletes the marker file. `found` is the node's last log position, with the
+/// membership at that position.
 ///
 /// # Errors
 ///
-/// If a majority of the members is running, since then nothing is lost.
+/// If a quorum of the members is running, since then nothing is lost.
 pub async fn begin(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -84,8 +85,8 @@ pub async fn begin(
     Ok(true)
 }
 
-/// Records that a new cluster was made, and waits until the other members are removed. From then on
-/// they are rejected if they return with their old data.
+/// Creates the marker file, and waits until the other members are removed. From then on they are
+/// rejected if they return with their old data.
 pub async fn finish<R: Send + 'static>(
     settings: &Settings,
     node: &NodeHandle<R>,

@@ -1,13 +1,13 @@
 //! Finds out which cluster a node with an empty data directory belongs to.
 //!
-//! **Joining.** The cluster has computed the id of an added member. The new node asks the members
-//! in its settings for all members of the cluster, and finds itself by its peer URLs. As in etcd,
-//! its "initial members" must be exactly the current members; otherwise the node does not start. It
-//! begins without a membership, and gets one with the log entries or the snapshot.
+//! **Joining.** The cluster has assigned an id to the added member. The new node fetches the member
+//! list from the members in its settings, and finds itself by its peer URLs. As in etcd, its
+//! "initial members" must be exactly the current members, or the node fails to start. It starts
+//! without a membership, and receives one in the log or a snapshot.
 //!
 //! **Bootstrapping.** A member that was added to a cluster must be configured to join. Otherwise it
-//! would bootstrap a second cluster and wait for the other initial members forever. So a node asks
-//! them whether their cluster is already running: before it bootstraps one, and again while it waits
+//! would bootstrap a second cluster and wait forever for the other initial members. So a node
+//! checks whether their cluster is already running: before it bootstraps, and again while it waits
 //! for a leader, since they may have been unreachable at first.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings};
 
-/// Asks the other members for the id of this node. Returns it with all members.
+/// Fetches this node's id from the other members, and returns it with the member list.
 pub async fn find_own_id(
     runtime: &Handle,
     settings: &Settings,
@@ -70,7 +70,7 @@ pub async fn find_own_id(
     )))
 }
 
-/// Asks for the members of the cluster, at all addresses of the other initial members at the same time.
+/// Fetches the member list from all addresses of the other initial members, concurrently.
 pub fn ask_initial_members(
     runtime: &Handle,
     options: &Options,
@@ -90,7 +90,7 @@ pub fn ask_initial_members(
 }
 
 /// Finds this node among the members, which may know it by another host name. `given` are the
-/// members that the settings name.
+/// members in the settings.
 async fn find_own(
     runtime: &Handle,
     reported: &ClusterMembers,
@@ -107,8 +107,8 @@ async fn find_own(
     find_own_by(&ResolvedUrls::look_up(runtime, urls).await, reported, given, own)
 }
 
-/// Finds this node among the members that the cluster reported, and checks that the settings name
-/// exactly these members. URLs are equal if they lead to the same address in `resolved`.
+/// Finds this node among the reported members, and checks that the settings list exactly these
+/// members. URLs are equal if they have the same address in `resolved`.
 fn find_own_by(
     resolved: &ResolvedUrls,
     reported: &ClusterMembers,
@@ -151,12 +151,12 @@ fn find_own_by(
     Ok(Owner { node: node.id, cluster: reported.cluster, bootstrap: SnapshotMeta::default() })
 }
 
-/// The pause between two checks while an initial member waits for a leader.
+/// The interval between checks while an initial member waits for a leader.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Checks that a node can found its cluster: the initial members' list has its advertised addresses, and
-/// no other initial member belongs to a running cluster. `founding` has the ids of the new cluster and of
-/// this node in it.
+/// Checks that a node can bootstrap its cluster: its advertised addresses are in the list of
+/// initial members, and no other initial member belongs to a running cluster. `owner` has the ids
+/// of the new cluster and of this node.
 pub async fn check_bootstrap(
     runtime: &Handle,
     settings: &Settings,
@@ -238,12 +238,11 @@ impl Bootstrap {
     }
 }
 
-/// Returns what an operator must do before this node can join the running cluster of the member
-/// that answered. `founding` has the ids of the cluster that this node would found, and of this
-/// node in it.
+/// Returns what an operator must do before this node can join the running cluster in `reported`.
+/// `owner` has the ids of the cluster that this node would bootstrap, and of this node.
 ///
 /// The text is empty if the running cluster already has a member at this node's URLs. This may even
-/// be the cluster that this node would found, if the node was removed and added again under a new
+/// be the cluster that this node would bootstrap, if the node was removed and re-added under a new
 /// id.
 ///
 /// `None` if the cluster is not running yet, if it knows this node as one of its initial members, or if it
@@ -267,10 +266,9 @@ fn steps_before_joining(
     }
 }
 
-/// Whether the data directory can be cleared, because this node should join a running cluster. The
-/// caller has checked that the directory has no log entries. It belongs to a cluster that was never
-/// founded, because this node was started without being told to join, or to a member that was
-/// removed.
+/// Whether the data directory can be cleared so that this node can join a running cluster. The
+/// caller has checked that it has no log entries. Such a directory belongs to a removed member, or
+/// to a cluster that never formed because this node was started without being configured to join.
 pub async fn is_dir_abandoned(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -280,7 +278,7 @@ pub async fn is_dir_abandoned(
     if !settings.joins {
         return false;
     }
-    // Without an answer, the cluster of the directory may still be founded.
+    // Without a response, the directory's cluster may still form.
     let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own).await else {
         return false;
     };
@@ -288,9 +286,9 @@ pub async fn is_dir_abandoned(
     {
         return false;
     }
-    // The member that answered may be behind and report an earlier member at this URL. Then the
-    // directory may hold the vote of a new member that still waits for its first entries. So it is
-    // cleared only if a peer knows that its member was removed.
+    // The responder may be lagging and report an earlier member at this URL. The directory may then
+    // hold the vote of a new member that is still waiting for its first entries. So it is cleared
+    // only if a peer knows that its member was removed.
     if joined.cluster == identity.cluster {
         let answers = ask_peers(runtime, settings, identity, peers_of(&reported.members)).await;
         if !answers.iter().any(|(_, directory)| directory.is_removed) {
@@ -306,11 +304,11 @@ pub async fn is_dir_abandoned(
     true
 }
 
-/// How long to wait for the answer of a peer about this node.
+/// How long to wait for a peer's response about this node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Refuses to start a node with an empty data directory if a peer knows it from before (docs/rules.md,
-/// rule 13) or knows that it was removed. Peers that cannot be reached would reject it later.
+/// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
+/// rule 13) or knows that it was removed. Unreachable peers would reject it later.
 pub async fn check_unknown_to_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -343,8 +341,8 @@ pub async fn check_unknown_to_peers(
     Ok(())
 }
 
-/// Asks other members whether this one had another data directory before, and whether it was removed.
-/// Members that cannot be reached are left out.
+/// Asks the other members whether this node had another data directory, and whether it was removed.
+/// Skips unreachable members.
 pub async fn ask_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -367,24 +365,24 @@ pub async fn ask_peers(
     answers.join_all().await.into_iter().flatten().collect()
 }
 
-/// How long host names are looked up. Some are known only after their machine has started.
+/// How long DNS lookups are retried. Some host names resolve only after their machine has started.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts to look up a host name.
+/// The backoff between DNS lookups.
 const LOOKUP_RETRY: Duration = Duration::from_secs(1);
 
-/// The addresses that peer URLs lead to. Operators may name a member by its host name in one place
-/// and by its address in another. As in etcd, both are correct if they lead to the same address.
+/// The resolved addresses of peer URLs. Operators may refer to a member by host name in one place
+/// and by address in another. As in etcd, both are correct if they resolve to the same address.
 #[derive(Debug, Default)]
 pub struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl ResolvedUrls {
-    /// Looks up the hosts of URLs. One that is not found has no address.
+    /// Resolves the hosts of URLs. An unknown host has no address.
     pub async fn look_up(runtime: &Handle, urls: Vec<String>) -> ResolvedUrls {
         // The caller may run on another runtime.
         runtime.spawn(look_up(urls)).await.unwrap_or_default()
     }
 
-    /// Whether two lists of URLs lead to the same addresses.
+    /// Whether two lists of URLs resolve to the same addresses.
     pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
         let covers = |urls: &[String], others: &[String]| {
             others.iter().all(|other| urls.iter().any(|url| self.is_same(url, other)))

@@ -1,4 +1,4 @@
-//! Starting a node, in three steps between which the application does its own part.
+//! Starts a node in three steps, between which the application does its part.
 //!
 //! ```text
 //!   Builder::open     identify the data directory, ask the peers, open the log and the snapshots
@@ -37,8 +37,8 @@ use crate::settings::{LogLocation, Settings};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 
-/// The log that is kept for members that are catching up has at most the size of the disk divided
-/// by this number.
+/// The log retained for members that are catching up is capped at the disk size divided by this
+/// number.
 const CATCH_UP_DIVISOR: u64 = 4;
 
 /// A node whose log and snapshots are open. Its state is not open yet.
@@ -49,12 +49,12 @@ pub struct Opened {
     pub runtime: NodeRuntime,
     /// The ids of the node and its cluster.
     pub owner: Owner,
-    /// A random number, from which a new directory gets its id.
+    /// A random number from which a new directory derives its id.
     pub seed: u64,
     /// This node's name and URLs in the list of initial members.
     own: InitialMember,
     identity: Identity,
-    /// The id of the log's directory; `None` for a log store that the embedding program supplied.
+    /// The id of the log directory; `None` for a custom log store.
     storage_id: Option<u64>,
     sockets: PeerSockets,
     log: Box<dyn LogStore>,
@@ -71,7 +71,7 @@ pub struct Started<R> {
     sockets: PeerSockets,
     own: InitialMember,
     owner: Owner,
-    /// Whether this start makes a new cluster of this member alone.
+    /// Whether this start forces a new single-member cluster.
     is_forced: bool,
 }
 
@@ -88,7 +88,7 @@ pub struct StartReport {
     pub found: Found,
 }
 
-/// Identifies the data directory, asks the peers about this node, and opens log and snapshots.
+/// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
 pub(crate) async fn open(
     mut settings: Settings,
     runtime: NodeRuntime,
@@ -147,7 +147,8 @@ pub(crate) async fn open(
         && !settings.stores_initial_member_names
         && first_membership.members.contains_key(&owner.node)
     {
-        // Discovery runs only for an empty directory. Its result is needed until there is a cluster.
+        // Discovery runs only for an empty directory, but its result is needed until the cluster
+        // forms.
         let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
             let name = if id == owner.node { own.name.clone() } else { peer_urls.join(",") };
             InitialMember { name, peer_urls }
@@ -157,14 +158,13 @@ pub(crate) async fn open(
         own = settings.own_initial_member()?;
     }
     if is_unused && !is_new && join::is_dir_abandoned(&runtime, &settings, &own, &identity).await {
-        // The directory has no entries, and belongs to a cluster that was never founded or to a
-        // removed member. Clear it, and begin again as a new member.
+        // The directory has no entries, and belongs to a removed member or to a cluster that never
+        // formed. Clear it, and start over as a new member.
         drop((log, sockets));
         directory::clear(&settings.data_dir)?;
         return Box::pin(open(settings, runtime)).await;
     }
-    // A log store that the embedding program supplied has no id, so the id of the member takes its
-    // place.
+    // A custom log store has no id, so use the member id instead.
     identity.storage_id = storage_id.unwrap_or(identity.node.0);
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
@@ -201,7 +201,8 @@ impl Opened {
         bootstrap.unwrap_or_else(|| self.owner.bootstrap.clone())
     }
 
-    /// Limits the log kept for members that are catching up to a fraction of the disk.
+    /// Caps the log retained for members that are catching up at a quarter of the disk, if its size
+    /// is known.
     pub fn limit_catch_up_log(&mut self, disk_bytes: Option<u64>) {
         if let Some(disk_bytes) = disk_bytes {
             let catch_up_bytes = &mut self.settings.raft_limits.catch_up_bytes;
@@ -211,8 +212,8 @@ impl Opened {
 
     /// Starts the replica with its state machine, and dials the peers.
     ///
-    /// `member_names` returns the names that the state has for members, for log messages. It is
-    /// called when the state is complete, before any entry is applied to it.
+    /// `member_names` returns the member names stored in the state, for log messages. It is called
+    /// after the state is recovered and before any entry is applied.
     ///
     /// # Errors
     ///
@@ -285,12 +286,12 @@ impl<R: Send + 'static> Started<R> {
         &self.settings
     }
 
-    /// Opens the peer port. This comes last, since calls on it are checked against the members.
-    /// `application` serves the calls that the applications of other members make.
+    /// Opens the peer port. This comes last, since incoming calls are checked against the
+    /// membership. `application` serves the application calls of other members.
     ///
     /// # Errors
     ///
-    /// See [`StartError`]. The node has ended then.
+    /// See [`StartError`]. The node is shut down on error.
     pub async fn listen(
         self,
         application: Option<Arc<dyn ApplicationService>>,
@@ -321,8 +322,8 @@ impl<R: Send + 'static> Started<R> {
     }
 }
 
-/// The node and cluster that the data directory belongs to. For a new directory they are computed from
-/// the settings.
+/// The node and cluster that own the data directory. For a new directory they are computed from the
+/// settings.
 fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
     let founding = settings.bootstrap_owner()?;
     let found = match settings.log {
@@ -335,9 +336,9 @@ fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
     })
 }
 
-/// Rejects the first start of a restored directory if the settings name other members than the
-/// restore did. Later starts ignore these settings, since members change. Without this check,
-/// three directories that were restored without the initial members would run as three clusters.
+/// Rejects the first start of a restored directory if the settings list different members than the
+/// restore did. Later starts ignore these settings, since members change. Without this check, three
+/// directories restored without the initial members would run as three clusters.
 fn check_restored_members(
     settings: &Settings,
     restored: &Membership,
@@ -369,8 +370,8 @@ fn check_restored_members(
     )))
 }
 
-/// The last position and membership of this node. They are those of the log, or those of the state
-/// if a crash interrupted the installation of a snapshot: then the state will replace the log.
+/// This node's last position and membership: the log's, or the state's if a crash interrupted a
+/// snapshot installation, since the state will then replace the log.
 fn members_found<S: StateMachine>(stores: &Stores<S>) -> SnapshotMeta {
     if stores.machine.install_unfinished() {
         return stores.machine.applied();
@@ -418,7 +419,7 @@ fn create_transport<R: Send + 'static>(
 ///
 /// # Errors
 ///
-/// If the system has none.
+/// If the system's random number generator fails.
 pub fn random() -> Result<u64, StartError> {
     let failed = |error| StartError::System {
         what: "the system gives no random numbers",
@@ -427,16 +428,16 @@ pub fn random() -> Result<u64, StartError> {
     getrandom::u64().map_err(failed)
 }
 
-/// How many connections of peers may wait to be accepted.
+/// The listen backlog of the peer port.
 const BACKLOG: u32 = 128;
 
-/// Sockets that are bound to the addresses for peers. They do not listen until the node can answer,
-/// so peers that connect are rejected and know that the node is down. Otherwise they would wait for
-/// a restarting leader before they elect another one.
+/// The bound sockets of the peer port. They do not listen until the node can respond, so peers get
+/// "connection refused" and know that the node is down. Otherwise they would wait for a restarting
+/// leader before electing another one.
 struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
 
 impl PeerSockets {
-    /// Binds the sockets. There are none if the embedding program supplied the transport.
+    /// Binds the sockets. There are none with a custom transport.
     pub fn bind(settings: &Settings) -> Result<PeerSockets, StartError> {
         if settings.transport.is_some() {
             return Ok(PeerSockets(Vec::new()));

@@ -28,7 +28,7 @@ async fn calls_above_the_limit_are_rejected_until_others_are_answered() {
         }
         let rejected = in_time("a rejection", handle.read_index(TIMEOUT)).await;
         assert!(matches!(rejected, Err(CallError::TooMany(_))), "round {round}: {rejected:?}");
-        // One client stops waiting. Its call must still end, and then it no longer counts.
+        // One client stops waiting. Its call must still complete and release its slot.
         let abandoned = writes.remove((round % MAX_CALLS) as usize);
         abandoned.abort();
         node.log_faults.writes.unblock();

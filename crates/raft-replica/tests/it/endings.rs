@@ -1,4 +1,4 @@
-//! Tests of a worker that fails or panics. The replica must end with the reason, and answer all
+//! Tests of a worker that fails or panics. The replica must end with the reason, and respond to all
 //! clients.
 
 use raft_core::Change;

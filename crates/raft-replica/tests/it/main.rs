@@ -1,5 +1,5 @@
-//! Tests of a replica on its threads, with disks that fail, hang and lose power. Every client
-//! must get an answer, and the answer must be right.
+//! Tests of a replica on its threads, with disks that fail, hang and lose power. Every client must
+//! get a correct response.
 
 mod calls;
 mod endings;

@@ -1,5 +1,4 @@
-//! Tests of the stop of a replica. Every client must get an answer, and the answer must be
-//! right.
+//! Tests of stopping a replica. Every client must get a correct response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +15,7 @@ const CLIENTS: usize = 8;
 /// How many writes are acknowledged before the stop.
 const ACKNOWLEDGED: usize = 200;
 
-/// The answers that a client got: its acknowledged writes, and the write that failed.
+/// The results of one client: its acknowledged writes, and the write that failed.
 struct ClientAnswers {
     acknowledged: Vec<String>,
     failed: (String, CallError),
@@ -75,7 +74,7 @@ async fn write_until_error(
     }
 }
 
-/// Restarts the replica and compares its state with the answers of the clients.
+/// Restarts the replica and compares its state with the clients' results.
 async fn check(node: &mut TestNode, answers: &[ClientAnswers]) {
     let (replica, handle) = node.start_as_leader().await;
     in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");

@@ -1,7 +1,7 @@
 //! Tests with frames that the previous format version has encoded.
 //!
-//! `previous.txt` has one frame a line: its bytes in hex, and what that version read from them.
-//! Before a change raises the format version, write the file anew with `UPDATE_PREVIOUS_FORMAT=1`.
+//! `previous.txt` has one frame per line: its bytes in hex, and what that version decoded. Before a
+//! change raises the format version, regenerate the file with `UPDATE_PREVIOUS_FORMAT=1`.
 
 use std::fmt::Write as _;
 

@@ -76,7 +76,7 @@ fn received_messages(node: &TestNode) -> Vec<Body> {
 /// lane is opened again.
 #[test]
 fn a_flipped_bit_is_always_detected() {
-    // A flipped bit in a length of HTTP/2 is detected by a keepalive request without an answer.
+    // A flipped bit in an HTTP/2 length is detected by an unacknowledged keepalive ping.
     let quick = Options {
         backoff_min: Duration::from_millis(1),
         backoff_max: Duration::from_millis(2),

@@ -123,7 +123,7 @@ fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
         identity(1, 101),
         Options { queue_frames: 3, ..Options::default() },
     );
-    // Accepts connections and never answers.
+    // Accepts connections and never responds.
     let silent_listener = listen();
     let address = silent_listener.local_addr().expect("the listener is bound").into();
     let name = String::new();

@@ -230,8 +230,8 @@ fn early_connections_wait_until_the_members_are_known() {
     assert_eq!(rejection_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
 }
 
-/// A node that joins has no membership, so it knows no other node. One that was away for a long
-/// time knows old addresses. Both answer the nodes that connect to them.
+/// A joining node has no membership, so it knows no other node. One that was down for a long time
+/// knows old addresses. Both must respond to the nodes that connect to them.
 #[test]
 fn answers_go_to_the_address_that_the_connecting_node_names() {
     let (one, two) = (start(1), start(2));

@@ -17,7 +17,7 @@ use raft_net::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-/// The time limit of all waits. A test that reaches it has failed.
+/// The timeout of every wait. A test that reaches it has failed.
 pub const MAX_WAIT: Duration = Duration::from_secs(20);
 
 /// The streams that a node opens to a peer immediately: those of the urgent and the bulk lane. The

@@ -1,4 +1,4 @@
-//! A log store that hangs, fails or panics when a test wants it.
+//! A log store that hangs, fails or panics on demand.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ use super::TIMEOUT;
 /// The faults of a log, which a test can change while the log runs.
 #[derive(Default)]
 pub struct LogFaults {
-    /// Lets writes hang.
+    /// Makes writes hang.
     pub writes: Blocker,
     outcome: Mutex<WriteOutcome>,
     idle_calls: AtomicU64,

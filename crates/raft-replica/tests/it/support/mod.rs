@@ -22,15 +22,15 @@ use tokio::task::JoinHandle;
 use faulty_log::{FaultyLog, LogFaults};
 use faulty_machine::FaultyMachine;
 
-/// The longest time that a test waits for something.
+/// The timeout of every wait.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The version of the journal's commands.
 pub const FORMAT: u8 = 1;
 
-/// The answer to a write.
+/// The result of a write.
 pub type Written = Result<(Position, Reply), CallError>;
 
-/// The answer to a write whose outcome is unknown because the node ends.
+/// The result of a write whose outcome is unknown because the node is stopping.
 pub const UNKNOWN: CallError = CallError::Request(RequestError::Unknown(Unknown::Stopping));
 
 /// Node 1: its settings, and its disks, which survive restarts.
@@ -142,8 +142,8 @@ pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
     in_time("the write is answered", handle.write(FORMAT, command(text), TIMEOUT)).await
 }
 
-/// Lets the disk of the log hang and writes the texts in this order. Returns when all of them
-/// are waiting for the disk.
+/// Hangs the log's disk and writes the texts in order. Returns when all of them are waiting for the
+/// disk.
 pub async fn write_while_log_hangs(
     node: &TestNode,
     handle: &ReplicaHandle<Reply>,
