@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixSocket, UnixStream};
 use tokio_util::either::Either;
 
-use crate::listener::Listener;
-
 /// A connected socket.
 pub type Socket = Either<TcpStream, UnixStream>;
 
@@ -103,7 +101,7 @@ impl Drop for SocketFile {
 
 /// A socket that is bound to its address and does not listen yet.
 #[derive(Debug)]
-pub struct BoundSocket(Either<TcpSocket, (SocketFile, UnixSocket)>);
+pub struct BoundSocket(pub(crate) Either<TcpSocket, (SocketFile, UnixSocket)>);
 
 impl BoundSocket {
     /// Its address, with the port that the system chose.
@@ -116,76 +114,5 @@ impl BoundSocket {
             Either::Left(socket) => socket.local_addr().map(ListenAddress::Tcp),
             Either::Right((file, _)) => Ok(file.address()),
         }
-    }
-
-    /// Starts listening, with a queue of `backlog` pending connections.
-    ///
-    /// # Errors
-    ///
-    /// If the system call fails.
-    ///
-    /// # Panics
-    ///
-    /// Outside a tokio runtime.
-    pub fn listen(self, backlog: u32) -> io::Result<Listener> {
-        Ok(Listener::new(match self.0 {
-            Either::Left(socket) => Either::Left(socket.listen(backlog)?.into_std()?),
-            Either::Right((file, socket)) => {
-                Either::Right((file, socket.listen(backlog)?.into_std()?))
-            }
-        }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn listen(address: &ListenAddress) -> io::Result<Listener> {
-        address.bind()?.listen(1)
-    }
-
-    #[tokio::test]
-    async fn a_path_is_free_again_when_no_process_listens_there() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("a.sock");
-        let address = ListenAddress::Unix(path.clone());
-        let listener = listen(&address).expect("the path is free");
-        assert_eq!(listener.address().expect("the address is known"), address);
-        let taken = listen(&address).expect_err("a process listens there");
-        assert_eq!(taken.kind(), ErrorKind::AddrInUse);
-        drop(listener);
-        assert!(!path.exists(), "it is removed in the end");
-
-        // A killed process leaves the file like this.
-        drop(unix::UnixListener::bind(&path).expect("the path is free"));
-        assert!(path.exists());
-        drop(listen(&address).expect("no process listens there"));
-
-        fs::write(&path, "no socket").expect("a file");
-        assert!(listen(&address).is_err());
-        assert!(path.exists(), "a file that is no socket is kept");
-    }
-
-    #[tokio::test]
-    async fn a_bound_path_is_taken_before_the_socket_listens() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("a.sock");
-        let address = ListenAddress::Unix(path.clone());
-        let socket = address.bind().expect("the path is free");
-        let taken = address.bind().expect_err("the path is bound");
-        assert_eq!(taken.kind(), ErrorKind::AddrInUse);
-        let _listener = socket.listen(1).expect("it listens");
-        unix::UnixStream::connect(path).expect("the socket accepts connections");
-    }
-
-    #[tokio::test]
-    async fn port_0_binds_any_free_port() {
-        let address = ListenAddress::Tcp(([127, 0, 0, 1], 0).into());
-        let socket = address.bind().expect("one is free");
-        let found = socket.address().expect("the address is known");
-        assert_ne!(found, address);
-        let listener = socket.listen(1).expect("it listens");
-        assert_eq!(listener.address().expect("the address is known"), found);
     }
 }
