@@ -116,7 +116,7 @@ impl DiscoveryService {
                     }
                 }
             }
-            sleep(backoff.next_pause()).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -102,7 +102,7 @@ pub struct DataHash {
 
 /// Sends a batch of lease requests to the leader. The replies are in the order of the requests. They
 /// are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
-pub async fn ask_leases(
+pub async fn forward_leases(
     transport: &GrpcTransport,
     leader: NodeId,
     requests: &[LeaseRequest],
@@ -123,7 +123,7 @@ pub async fn ask_leases(
 /// # Errors
 ///
 /// If the member cannot be reached, another one responds, or the call times out.
-pub async fn ask_hash(
+pub async fn fetch_hash(
     options: &Options,
     peer: &Peer,
     cluster: u64,
@@ -141,7 +141,7 @@ pub async fn ask_hash(
 /// # Errors
 ///
 /// If there is no connection, or the call times out.
-pub async fn ask_status(
+pub async fn fetch_status(
     transport: &GrpcTransport,
     member: NodeId,
     timeout: Duration,

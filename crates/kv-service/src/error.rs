@@ -2,9 +2,8 @@
 
 use kv_statemachine::auth::AuthError;
 use kv_statemachine::{KvError, ReadError};
-use raft_net::ChangeRejection;
-
 use raft_driver::request::{NotDone, RequestError, Unknown};
+use raft_net::ChangeRejection;
 use raft_replica::{CallError, lacks_leader};
 
 /// Why a request failed. The messages are those of etcd where etcd has one, because clients match

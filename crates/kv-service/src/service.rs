@@ -131,7 +131,7 @@ fn log_start(started: &Started<Reply>, client_urls: &[String], revision: i64, ke
         member = format!("{:x}", node.member),
         cluster = format!("{:x}", node.cluster),
         peer_urls,
-        listens_for_peers,
+        %listens_for_peers,
         client_urls = client_urls.join(","),
         data_dir = %settings.data_dir.display(),
         log_first = found.base.index.0 + 1,

@@ -223,7 +223,7 @@ impl FetchWorker {
                 let first = self.limits.snapshot_retry;
                 let backoff = Backoff::new(first, first.saturating_mul(MAX_BACKOFF_FACTOR));
                 let (backoff, until) = self.failed_peers.entry(to).or_insert((backoff, now));
-                *until = now.after(backoff.next_pause());
+                *until = now.after(backoff.next_delay());
             } else {
                 self.failed_peers.remove(&to);
             }

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answering_node_is_checked_too() {
+    fn the_responding_node_is_checked_too() {
         let (one, two) = (identity(1), identity(2));
         let older = Welcome { protocol_version: 1, ..two.welcome() };
         assert_eq!(

@@ -73,10 +73,10 @@ impl ListenAddress {
 /// Removes the socket of a process that ended without removing it.
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
-    let rejected = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
     // A socket that is not listening yet also refuses stream connections. A datagram connection is
     // refused only if no process owns the socket; otherwise it fails with a wrong socket type.
-    if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(rejected) {
+    if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(is_refused) {
         fs::remove_file(path)?;
     }
     Ok(())

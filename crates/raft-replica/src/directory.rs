@@ -49,16 +49,16 @@ const LOST_AND_FOUND: &str = "lost+found";
 ///
 /// If the directory cannot be read, or holds an unfinished restore.
 pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
-    if is_there(&data_dir.join(RESTORING))? {
+    if exists(&data_dir.join(RESTORING))? {
         let why = "a restore into it has not finished: run the restore again, or delete the \
                    directory to begin with an empty store";
         return Err(rejected(data_dir, why));
     }
-    if is_there(&data_dir.join(CLEARING))? {
+    if exists(&data_dir.join(CLEARING))? {
         clear(data_dir)?;
     }
     let log = data_dir.join(LOG);
-    if is_there(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
+    if exists(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
 }
 
 /// A data directory that is being restored from a backup. No node can start on it before
@@ -80,14 +80,14 @@ impl Restore<'_> {
         files(data_dir)?;
         let lock = fs::File::open(data_dir).map_err(failed)?;
         lock.try_lock().map_err(|_| rejected(data_dir, "another restore uses it"))?;
-        let mark = data_dir.join(RESTORING);
-        if is_there(&mark)? {
-            empty(&mark).map_err(failed)?;
+        let marker = data_dir.join(RESTORING);
+        if exists(&marker)? {
+            empty(&marker).map_err(failed)?;
             clear(data_dir)?;
         } else if has_files(data_dir).map_err(failed)? {
             return Err(rejected(data_dir, "it is not empty; restore into a new directory"));
         }
-        files(&mark)?;
+        files(&marker)?;
         Ok(Restore { data_dir, _lock: lock })
     }
 
@@ -106,9 +106,9 @@ impl Restore<'_> {
         let created = fs::File::create(&restored).and_then(|_| sync(self.data_dir));
         created
             .map_err(|error| StorageError::io("create", restored.display().to_string(), error))?;
-        let mark = self.temporary();
-        let removed = fs::remove_dir_all(&mark).and_then(|()| sync(self.data_dir));
-        removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+        let marker = self.temporary();
+        let removed = fs::remove_dir_all(&marker).and_then(|()| sync(self.data_dir));
+        removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
     }
 }
 
@@ -121,14 +121,14 @@ impl Drop for Restore<'_> {
 
 /// Whether the directory was restored, and no node has run with it yet.
 pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
-    is_there(&data_dir.join(RESTORED))
+    exists(&data_dir.join(RESTORED))
 }
 
 /// Records that a node has started on a restored directory.
 pub(crate) fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
-    let mark = data_dir.join(RESTORED);
-    let removed = fs::remove_file(&mark).and_then(|()| sync(data_dir));
-    removed.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+    let marker = data_dir.join(RESTORED);
+    let removed = fs::remove_file(&marker).and_then(|()| sync(data_dir));
+    removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
 }
 
 /// Whether a directory contains anything but empty directories, which may be symlinks or mount
@@ -147,7 +147,7 @@ fn rejected(directory: &Path, why: &str) -> StorageError {
     StorageError::Rejected { directory: directory.display().to_string(), why: why.to_owned() }
 }
 
-fn is_there(path: &Path) -> Result<bool, StorageError> {
+fn exists(path: &Path) -> Result<bool, StorageError> {
     let failed = |error| StorageError::io("look into", path.display().to_string(), error);
     path.try_exists().map_err(failed)
 }
@@ -193,17 +193,17 @@ pub fn open_log(
 /// Deletes all data in a data directory. After a crash midway, the rest of the log would be
 /// rejected as corrupt, so a marker file makes the next start complete the deletion.
 pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
-    let mark = data_dir.join(CLEARING);
-    let marked = fs::File::create(&mark).and_then(|_| sync(data_dir));
-    marked.map_err(|error| StorageError::io("create", mark.display().to_string(), error))?;
+    let marker = data_dir.join(CLEARING);
+    let marked = fs::File::create(&marker).and_then(|_| sync(data_dir));
+    marked.map_err(|error| StorageError::io("create", marker.display().to_string(), error))?;
     for part in [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name)) {
-        if is_there(&part)? {
+        if exists(&part)? {
             let failed = |error| StorageError::io("empty", part.display().to_string(), error);
             empty(&part).map_err(failed)?;
         }
     }
-    let unmarked = fs::remove_file(&mark).and_then(|()| sync(data_dir));
-    unmarked.map_err(|error| StorageError::io("remove", mark.display().to_string(), error))
+    let unmarked = fs::remove_file(&marker).and_then(|()| sync(data_dir));
+    unmarked.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
 }
 
 /// Deletes the contents of a directory. The directory itself stays, since it may be a symlink or a

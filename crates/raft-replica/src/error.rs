@@ -38,7 +38,7 @@ pub enum StartError {
          {directory} is empty: bring the old directory back, or remove the member and add it anew \
          (reported by member {responder:x})"
     )]
-    WasThereBefore {
+    DataDirectoryLost {
         /// This member.
         member: NodeId,
         /// The id of its old data directory.

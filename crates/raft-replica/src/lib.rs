@@ -30,8 +30,8 @@
 //! | Use | For |
 //! |---|---|
 //! | [`ReplicatedNode`] | a state that fits in memory and implements [`Replicated`] |
-//! | [`Builder::open`] | any [`StateMachine`](raft_storage::StateMachine), with the same data directory, transport and membership handling |
-//! | [`Replica`] | only the [driver](raft_driver) on threads; you supply the stores and the transport |
+//! | [`Builder::open`] | any [`StateMachine`](raft_storage::StateMachine) |
+//! | [`Replica`] | only the [driver](raft_driver) on threads, with your stores and transport |
 
 mod builder;
 pub mod directory;

@@ -171,7 +171,7 @@ impl CallSpan {
     pub fn end(mut self, code: Code) {
         let now = SystemTime::now();
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
-        let answer = self.trace.last_answer().map(|start| ("answer", start, now));
+        let answer = self.trace.last_response().map(|start| ("answer", start, now));
         for (name, start, end) in admission.into_iter().chain(answer) {
             let parent = self.context;
             self.traces.record(&Span { name, parent, start, end, entry: None, error: None });

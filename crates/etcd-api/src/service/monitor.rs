@@ -106,7 +106,7 @@ impl MonitorService {
         if member == client.header().member {
             return Ok(member_status(&client.status(), &self.context.metrics));
         }
-        let status = client.ask_status(member, STATUS_TIMEOUT).await;
+        let status = client.fetch_status(member, STATUS_TIMEOUT).await;
         let status = status.map_err(|error| error.to_string())?;
         wire::MemberStatus::decode(status).map_err(|error| format!("invalid answer: {error}"))
     }

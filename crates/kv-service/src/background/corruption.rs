@@ -29,7 +29,7 @@ use raft_replica::{Opened, RETRY_BACKOFF, StartError};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use crate::calls::{DataHash, HashRequest, ask_hash};
+use crate::calls::{DataHash, HashRequest, fetch_hash};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -88,10 +88,11 @@ async fn compare(client: &Client) -> Result<(), Error> {
     let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
     let (member, cluster, revision) = (inner.handle.member, inner.handle.cluster, view.revision());
     let (runtime, options) = (&inner.runtime, &inner.handle.peer_options);
-    let others = ask_others(runtime, options, &membership, member, cluster, &view, HASH_TIMEOUT);
+    let others =
+        request_hashes(runtime, options, &membership, member, cluster, &view, HASH_TIMEOUT);
     let own = client.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
-    for member in damaged(&hashes) {
+    for member in corrupt(&hashes) {
         let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
         let found = found.collect::<Vec<_>>().join(",");
         let id = format!("{member:x}");
@@ -137,14 +138,15 @@ pub async fn find_inconsistency(
     }
     tracing::info!(revision, "starting initial corruption check");
     let (member, cluster, handle) = (owner.node, owner.cluster, runtime.handle());
-    let others = ask_others(&handle, options, &membership, member, cluster, &view, START_TIMEOUT);
+    let others =
+        request_hashes(&handle, options, &membership, member, cluster, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision, &|| false) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
     };
     let hashes = hashes(member, runtime.blocking(hash).await?, others).await;
-    let damaged = damaged(&hashes);
-    if damaged.contains(&member) || damaged.contains(&UNKNOWN) {
+    let corrupt = corrupt(&hashes);
+    if corrupt.contains(&member) || corrupt.contains(&UNKNOWN) {
         return Ok(Some(Inconsistent { member, revision }));
     }
     let (members, compared) = (hashes.len(), hashes.values().flatten().count());
@@ -184,35 +186,35 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
 type Hashes = BTreeMap<NodeId, Option<u32>>;
 
 /// The other members' responses to a hash request.
-type Answers = JoinSet<(NodeId, Result<DataHash, DialError>)>;
+type Responses = JoinSet<(NodeId, Result<DataHash, DialError>)>;
 
 /// Requests a hash up to the view's revision from all members except `member`.
-fn ask_others(
+fn request_hashes(
     runtime: &Handle,
     options: &Options,
     membership: &Membership,
     member: NodeId,
     cluster: u64,
     view: &KvView,
-    limit: Duration,
-) -> Answers {
+    timeout: Duration,
+) -> Responses {
     let request = HashRequest { revision: view.revision(), applied: view.applied().index };
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
         let options = options.clone();
-        let ask =
-            async move { (peer.id, ask_hash(&options, &peer, cluster, request, limit).await) };
-        answers.spawn_on(ask, runtime);
+        let fetch =
+            async move { (peer.id, fetch_hash(&options, &peer, cluster, request, timeout).await) };
+        responses.spawn_on(fetch, runtime);
     }
-    answers
+    responses
 }
 
 /// Collects the hashes of all members: this member's and the others' responses.
-async fn hashes(member: NodeId, own: HashKv, mut others: Answers) -> Hashes {
+async fn hashes(member: NodeId, own: HashKv, mut others: Responses) -> Hashes {
     let mut hashes = Hashes::from([(member, Some(own.hash))]);
     // An error means that the node is stopping.
-    while let Some(Ok((member, answer))) = others.join_next().await {
-        let hash = match answer {
+    while let Some(Ok((member, response))) = others.join_next().await {
+        let hash = match response {
             Ok(found) if found.compact_revision == own.compact_revision => Ok(found.hash),
             Ok(_) => Err("its last compaction is another one".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -230,7 +232,7 @@ const UNKNOWN: NodeId = NodeId(0);
 
 /// The corrupt members: those that differ from the majority of all members. If the hashes differ
 /// and no majority agrees, this is [`UNKNOWN`].
-fn damaged(hashes: &Hashes) -> Vec<NodeId> {
+fn corrupt(hashes: &Hashes) -> Vec<NodeId> {
     let mut members: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
     for (member, hash) in hashes {
         if let Some(hash) = hash {
@@ -252,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_that_differ_from_the_majority_are_damaged() {
+    fn members_that_differ_from_the_majority_are_corrupt() {
         let (a, b, c) = (Some(7), Some(8), Some(9));
         for (hashes, expected) in [
             (&[a][..], &[][..]),
@@ -270,7 +272,7 @@ mod tests {
             (&[a, a, None, b], &[0]),
         ] {
             let members = (1..).map(NodeId).zip(hashes.iter().copied()).collect();
-            let found: Vec<u64> = damaged(&members).iter().map(|member| member.0).collect();
+            let found: Vec<u64> = corrupt(&members).iter().map(|member| member.0).collect();
             assert_eq!(found, expected, "{hashes:?}");
         }
     }

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 /// The backoff between attempts to publish this member's name and URLs.
-const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+const PUBLISH_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Writes this member's name and client URLs to the store, with retries until it succeeds.
 pub async fn publish(client: Client, attributes: MemberAttributes) {
@@ -28,7 +28,7 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
             Err(Error::Stopped) => return,
             Err(error) => {
                 tracing::debug!(%error, "name and client URLs are not published yet");
-                tokio::time::sleep(PUBLISH_RETRY).await;
+                tokio::time::sleep(PUBLISH_BACKOFF).await;
             }
         }
     }

@@ -12,8 +12,8 @@ use crate::client::Client;
 use crate::error::Error;
 
 /// After failed defragmentations, the backoff doubles from this value to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Defragments the state while writes are rejected for lack of space. Usually only a history
 /// compaction creates reclaimable space, so an attempt follows each one. Further attempts back off,
@@ -29,7 +29,7 @@ pub struct AutoDefragmentation {
 
 impl Default for AutoDefragmentation {
     fn default() -> AutoDefragmentation {
-        let backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         AutoDefragmentation { last_compacted: None, running: None, backoff, next: None }
     }
 }
@@ -43,7 +43,7 @@ impl AutoDefragmentation {
                 // Open views may have pinned some space, or the runtime is shutting down.
                 Ok(Ok(())) | Err(_) => self.backoff.slow_down(),
             }
-            self.next = Some(Instant::now() + self.backoff.next_pause());
+            self.next = Some(Instant::now() + self.backoff.next_delay());
         }
         let view = client.inner.reader.view();
         let compacted = view.compact_revision();
@@ -69,7 +69,7 @@ impl AutoDefragmentation {
         if self.next.is_none_or(|next| now < next) {
             return false;
         }
-        self.next = Some(now + LONGEST_PAUSE);
+        self.next = Some(now + MAX_BACKOFF);
         has_garbage()
     }
 }
@@ -82,7 +82,7 @@ fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
 
 /// While puts are rejected, the backoff between snapshots doubles from this value to
 /// [`MAX_BACKOFF`].
-const FIRST_RENEWAL_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_RENEWAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Takes extra snapshots when space is low. The newest snapshot pins files that the state has since
 /// replaced, and the log is purged only up to that snapshot. With enough space, snapshots depend
@@ -97,7 +97,7 @@ pub struct SnapshotRenewal {
 
 impl Default for SnapshotRenewal {
     fn default() -> SnapshotRenewal {
-        let backoff = Backoff::new(FIRST_RENEWAL_PAUSE, LONGEST_PAUSE);
+        let backoff = Backoff::new(INITIAL_RENEWAL_BACKOFF, MAX_BACKOFF);
         SnapshotRenewal { most_free: 0, next: None, backoff }
     }
 }
@@ -133,7 +133,7 @@ impl SnapshotRenewal {
         }
         self.most_free = free;
         if is_space_short {
-            self.next = Some(now + self.backoff.next_pause());
+            self.next = Some(now + self.backoff.next_delay());
         }
         true
     }
@@ -149,15 +149,15 @@ mod tests {
         let began = Instant::now();
         assert!(defragmentation.take_due(7, began, || false), "the history was compacted");
         assert!(!defragmentation.take_due(7, began, || true), "it has not ended yet");
-        defragmentation.next = Some(began + FIRST_PAUSE);
+        defragmentation.next = Some(began + INITIAL_BACKOFF);
         assert!(!defragmentation.take_due(7, began, || true));
-        assert!(!defragmentation.take_due(7, began + FIRST_PAUSE, || false));
+        assert!(!defragmentation.take_due(7, began + INITIAL_BACKOFF, || false));
         assert!(
-            !defragmentation.take_due(7, began + FIRST_PAUSE, || true),
+            !defragmentation.take_due(7, began + INITIAL_BACKOFF, || true),
             "the garbage is not measured at each check"
         );
-        assert!(defragmentation.take_due(7, began + FIRST_PAUSE + LONGEST_PAUSE, || true));
-        assert!(defragmentation.take_due(8, began + FIRST_PAUSE, || false));
+        assert!(defragmentation.take_due(7, began + INITIAL_BACKOFF + MAX_BACKOFF, || true));
+        assert!(defragmentation.take_due(8, began + INITIAL_BACKOFF, || false));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use raft_replica::{NodeObserver, SnapshotOffer};
 
 use super::reclaim::{AutoDefragmentation, SnapshotRenewal};
 use crate::client::Client;
-use crate::space::{Disk, DiskThread, SpaceReport, allow_all_merges};
+use crate::space::{Disk, DiskThread, SpaceReport, allow_all_compactions};
 
 /// The interval between checks.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -60,14 +60,14 @@ impl SpaceMonitor {
             let disk = match &self.disk {
                 Some(disk) => disk.check().await.unwrap_or_default(),
                 None => {
-                    allow_all_merges(&*self.client.inner.store);
+                    allow_all_compactions(&*self.client.inner.store);
                     SpaceReport::default()
                 }
             };
             self.act(&disk).await;
-            let pause = if disk.is_nearly_short() { INTERVAL_NEAR_LIMIT } else { INTERVAL };
+            let interval = if disk.is_nearly_short() { INTERVAL_NEAR_LIMIT } else { INTERVAL };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(interval) => {}
                 () = self.client.inner.space.check_requested() => {}
             }
         }

@@ -102,10 +102,13 @@ pub trait Auditor: Send + Sync {
 ///
 /// ```no_run
 /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+/// use kv_statemachine::KeyRange;
+/// use kv_statemachine::auth::Access;
+///
 /// client.add_user("root", Some("a long secret")).await?;
 /// client.grant_role("root", "root").await?;
 /// client.add_role("jobs").await?;
-/// client.grant_permission("jobs", kv_statemachine::auth::Access::ReadWrite, kv_statemachine::KeyRange::prefix("jobs/")).await?;
+/// client.grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
 /// client.add_user("worker", Some("another one")).await?;
 /// client.grant_role("worker", "jobs").await?;
 /// client.enable_auth().await?;

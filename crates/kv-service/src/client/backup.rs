@@ -17,7 +17,7 @@ use crate::error::Error;
 
 /// The maximum number of concurrent backups. Each occupies a slow-read thread, and pins old data on
 /// disk.
-pub(crate) const BACKUPS_AT_A_TIME: usize = 2;
+pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 /// A backup is aborted if its reader takes no chunk for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of a chunk, as in etcd.

@@ -35,13 +35,13 @@ use crate::error::Error;
 
 /// The maximum number of lease batches in flight to the leader. Requests that arrive meanwhile
 /// share the next batch.
-const MAX_MESSAGES: usize = 4;
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
 
 /// The maximum number of requests queued for the leader.
 const MAX_WAITING: usize = 100_000;
 
 /// How often a node that is not the leader checks whether it has ended.
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks lease deadlines while this node is the leader, and otherwise queues requests for the
 /// leader.
@@ -169,7 +169,7 @@ impl Client {
     /// See [`Error`].
     pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
         self.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
-        Ok(self.ask_about_lease(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
+        Ok(self.lease_request(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
     }
 
     /// How long a lease has left. `None` if there is no such lease.
@@ -179,7 +179,7 @@ impl Client {
     /// See [`Error`].
     pub async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>, Error> {
         self.authorize(&[], "").await?;
-        self.ask_about_lease(LeaseRequest { lease, renews: false }).await
+        self.lease_request(LeaseRequest { lease, renews: false }).await
     }
 
     /// The keys of a lease, in order. `None` if there is no such lease.
@@ -252,23 +252,23 @@ impl Client {
     /// A reply that arrives more than an election timeout after the request is discarded. A client
     /// counts the TTL from the reply, but the next leader counts it from its election, so after a
     /// late reply the lease could expire earlier than the client expects.
-    async fn ask_about_lease(&self, request: LeaseRequest) -> Result<Option<LeaseTime>, Error> {
+    async fn lease_request(&self, request: LeaseRequest) -> Result<Option<LeaseTime>, Error> {
         let (inner, began) = (&self.inner, Instant::now());
         loop {
-            let asked = Instant::now();
+            let sent = Instant::now();
             let leader = inner.replica.leadership().borrow().leader;
             let reply = match leader {
                 Some(leader) if leader == inner.handle.member => {
                     inner.handle_lease_requests(&[request]).await.pop().unwrap_or(LeaseReply::Retry)
                 }
-                Some(_) => self.ask_leader(request).await?,
+                Some(_) => self.forward_to_leader(request).await?,
                 None => LeaseReply::Retry,
             };
             let reply = self.renew_by_log(request.lease, reply).await?;
             match reply {
                 LeaseReply::NotFound => return Ok(None),
                 LeaseReply::Remaining { ttl_seconds, remaining }
-                    if asked.elapsed() <= inner.leases.election_timeout =>
+                    if sent.elapsed() <= inner.leases.election_timeout =>
                 {
                     let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
                     return Ok(Some(LeaseTime { ttl, remaining }));
@@ -282,7 +282,7 @@ impl Client {
         }
     }
 
-    async fn ask_leader(&self, request: LeaseRequest) -> Result<LeaseReply, Error> {
+    async fn forward_to_leader(&self, request: LeaseRequest) -> Result<LeaseReply, Error> {
         let (caller, reply) = oneshot::channel();
         match self.inner.leases.to_leader.try_send((request, caller)) {
             Ok(()) => reply.await.map_err(|_dropped| Error::Stopped),
@@ -365,12 +365,12 @@ impl Inner {
 pub fn run(client: &Client, queue: LeaseQueue) {
     let runtime = &client.inner.runtime;
     runtime.spawn(send_to_leader(client.clone(), queue));
-    runtime.spawn(keep_time(client.clone()));
+    runtime.spawn(expire_leases(client.clone()));
 }
 
 /// Forwards lease requests to the leader in batches.
 async fn send_to_leader(client: Client, mut queue: LeaseQueue) {
-    let permits = Arc::new(Semaphore::new(MAX_MESSAGES));
+    let permits = Arc::new(Semaphore::new(MAX_BATCHES_IN_FLIGHT));
     let mut waiting = Vec::new();
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         if queue.recv_many(&mut waiting, MAX_LEASE_REQUESTS).await == 0 {
@@ -385,7 +385,7 @@ async fn send_to_leader(client: Client, mut queue: LeaseQueue) {
             let replies = match (leader, transport) {
                 (Some(leader), Some(transport)) => {
                     let limit = inner.leases.election_timeout;
-                    calls::ask_leases(&transport, leader, &requests, limit).await
+                    calls::forward_leases(&transport, leader, &requests, limit).await
                 }
                 _ => vec![LeaseReply::Retry; requests.len()],
             };
@@ -399,7 +399,7 @@ async fn send_to_leader(client: Client, mut queue: LeaseQueue) {
 }
 
 /// Runs the [`LeaseKeeper`] on a timer until the node has ended, and proposes what it returns.
-async fn keep_time(client: Client) {
+async fn expire_leases(client: Client) {
     let inner = &client.inner;
     let mut leadership = inner.replica.leadership();
     while !inner.replica.has_ended() {
@@ -413,7 +413,7 @@ async fn keep_time(client: Client) {
             }
         };
         let pause = match leading_term {
-            None => CHECK_PAUSE,
+            None => CHECK_INTERVAL,
             Some(term) => {
                 let keeper = inner.leases.keeper.lock().await;
                 // The keeper begins when the first entry of the term is applied.
@@ -580,9 +580,9 @@ async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewe
         if left < RETRY_BACKOFF {
             return;
         }
-        let asked = Instant::now();
+        let sent = Instant::now();
         match tokio::time::timeout(left, client.renew_lease(lease)).await {
-            Ok(Ok(Some(_))) => renewed = asked,
+            Ok(Ok(Some(_))) => renewed = sent,
             Ok(Ok(None) | Err(Error::Stopped)) | Err(_) => return,
             Ok(Err(error)) => {
                 tracing::debug!(%error, lease = format!("{lease:x}"), "lease not renewed yet");

@@ -20,7 +20,6 @@ use kv_statemachine::{
     PutRequest, RangeRequest, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest,
     TxnResponse,
 };
-
 use raft_replica::Trace;
 
 use super::{Client, Consistency, HeldLease, Watch};
@@ -173,9 +172,9 @@ impl Client {
         let client = self.clone();
         // If the caller is gone, the result is dropped, and the key is deleted.
         let created = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let answer = client.txn(request, Consistency::Linearizable).await?;
-            let revision = answer.revision;
-            let existing = found(answer);
+            let response = client.txn(request, Consistency::Linearizable).await?;
+            let revision = response.revision;
+            let existing = found(response);
             let create_revision = existing.as_ref().map_or(revision, |kv| kv.create_revision);
             let lock_key = LockKey { key, create_revision, revision };
             Ok::<_, Error>((
@@ -192,12 +191,12 @@ impl Client {
         self.wait_for_older(name, lock_key.create_revision).await?;
         // The lease may have ended in the meantime.
         let request = RangeRequest::of(KeyRange::single(lock_key.key.clone()));
-        let answer = self.range(request, Consistency::Linearizable).await?;
-        if answer.kvs.first().is_none_or(|kv| kv.create_revision != lock_key.create_revision) {
+        let response = self.range(request, Consistency::Linearizable).await?;
+        if response.kvs.first().is_none_or(|kv| kv.create_revision != lock_key.create_revision) {
             return Err(Error::LockLost);
         }
         delete_on_drop.lock_key = None;
-        Ok((lock_key, answer.revision))
+        Ok((lock_key, response.revision))
     }
 
     /// Waits until all keys under a name that are older than a revision are deleted.
@@ -211,10 +210,10 @@ impl Client {
                 max_create_revision: create_revision - 1,
                 ..RangeRequest::of(keys_below(name))
             };
-            let answer = self.range(request, Consistency::Linearizable).await?;
-            let Some(older) = answer.kvs.into_iter().next() else { return Ok(()) };
+            let response = self.range(request, Consistency::Linearizable).await?;
+            let Some(older) = response.kvs.into_iter().next() else { return Ok(()) };
             let mut watch = self.watch(WatchRequest {
-                start_revision: answer.revision + 1,
+                start_revision: response.revision + 1,
                 no_put: true,
                 ..KeyRange::single(older.key).into()
             })?;
@@ -239,8 +238,8 @@ impl Client {
         value: Bytes,
     ) -> Result<i64, Error> {
         let put = PutRequest { lease, ..PutRequest::of(lock_key.key.clone(), value) };
-        let answer = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
-        if answer.succeeded { Ok(answer.revision) } else { Err(Error::NotElected) }
+        let response = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
+        if response.succeeded { Ok(response.revision) } else { Err(Error::NotElected) }
     }
 
     /// Deletes a key, unless it was already deleted. Returns the revision.
@@ -280,8 +279,8 @@ impl Client {
             sort_target: SortTarget::Create,
             ..RangeRequest::of(keys.clone())
         };
-        let answer = self.range(request, Consistency::Linearizable).await?;
-        Ok((answer.revision, answer.kvs.into_iter().next()))
+        let response = self.range(request, Consistency::Linearizable).await?;
+        Ok((response.revision, response.kvs.into_iter().next()))
     }
 }
 
@@ -373,8 +372,8 @@ fn created_in(key: &Bytes, revision: i64) -> Compare {
 }
 
 /// The key that a transaction has read, if it has read one.
-fn found(answer: TxnResponse) -> Option<KeyValue> {
-    match answer.responses.into_iter().next() {
+fn found(response: TxnResponse) -> Option<KeyValue> {
+    match response.responses.into_iter().next() {
         Some(ResponseOp::Range(range)) => range.kvs.into_iter().next(),
         _ => None,
     }

@@ -64,9 +64,9 @@ use leases::{LeaseQueue, Leases};
 
 /// How many writes are measured concurrently, on the slow-read pool. Measuring determines how many
 /// bytes a write would read and write.
-const MEASURED_AT_A_TIME: usize = 4;
+const MAX_CONCURRENT_MEASUREMENTS: usize = 4;
 /// How many hashes are computed concurrently, on the same pool.
-const HASHED_AT_A_TIME: usize = 4;
+const MAX_CONCURRENT_HASHES: usize = 4;
 /// How often [`Client::compact`] checks whether a physical compaction is finished.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
@@ -264,11 +264,11 @@ impl Permits {
     fn new() -> Permits {
         let permits = |count| Arc::new(Semaphore::new(count));
         Permits {
-            measure: permits(MEASURED_AT_A_TIME),
+            measure: permits(MAX_CONCURRENT_MEASUREMENTS),
             rewrite: permits(MAX_REWRITTEN_BYTES as usize),
             history: permits(watch::HISTORY_READERS),
-            hash: permits(HASHED_AT_A_TIME),
-            backup: permits(backup::BACKUPS_AT_A_TIME),
+            hash: permits(MAX_CONCURRENT_HASHES),
+            backup: permits(backup::MAX_CONCURRENT_BACKUPS),
             defragment: Arc::default(),
         }
     }
@@ -281,13 +281,13 @@ pub type Permit = Option<OwnedSemaphorePermit>;
 pub struct PreparedRange {
     request: RangeRequest,
     /// The response, if it was cheap to read.
-    answer: Option<RangeResponse>,
+    response: Option<RangeResponse>,
 }
 
 impl PreparedRange {
     /// Whether a large part is still to be read.
     pub fn is_large(&self) -> bool {
-        self.answer.is_none()
+        self.response.is_none()
     }
 }
 
@@ -509,9 +509,9 @@ impl Client {
         let client = self.clone();
         // The task holds the permits until the write is done, even if the caller is gone.
         let task = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let answer = client.propose(write).await;
+            let response = client.propose(write).await;
             drop(permits);
-            answer
+            response
         }));
         task.await.unwrap_or(Err(Error::Stopped))
     }
@@ -623,7 +623,7 @@ impl Client {
         check_range(&request)?;
         let view = self.view(consistency).await?;
         self.authorize_on(&view, &[Need::Keys(Access::Read, request.range.clone())])?;
-        let answer = if request.range.is_single() && request.revision <= 0 {
+        let response = if request.range.is_single() && request.revision <= 0 {
             Some(view.range(&request)?)
         } else {
             // Even a scan that finds few keys may skip many tombstones, so it must not run on a
@@ -631,7 +631,7 @@ impl Client {
             let request = request.clone();
             self.read(view, move |view| Ok(view.range_if_small(&request)?)).await?
         };
-        Ok(PreparedRange { request, answer })
+        Ok(PreparedRange { request, response })
     }
 
     /// Reads a prepared range.
@@ -644,9 +644,9 @@ impl Client {
         range: PreparedRange,
         permit: Permit,
     ) -> Result<(RangeResponse, Permit), Error> {
-        let PreparedRange { request, answer } = range;
-        match answer {
-            Some(answer) => Ok((answer, permit)),
+        let PreparedRange { request, response } = range;
+        match response {
+            Some(response) => Ok((response, permit)),
             None => {
                 let needs = vec![Need::Keys(Access::Read, request.range.clone())];
                 self.read_authorized(needs, permit, move |view| Ok(view.range(&request)?)).await
@@ -687,8 +687,8 @@ impl Client {
     ) -> Result<(T, Permit), Error> {
         let view = self.inner.reader.view();
         self.read(view, move |view| {
-            let answer = read(view);
-            Ok((answer?, permit))
+            let response = read(view);
+            Ok((response?, permit))
         })
         .await
     }
@@ -786,9 +786,13 @@ impl Client {
     /// # Errors
     ///
     /// If there is no connection to the member, or no response within the timeout.
-    pub async fn ask_status(&self, member: NodeId, limit: Duration) -> Result<Bytes, DialError> {
+    pub async fn fetch_status(
+        &self,
+        member: NodeId,
+        timeout: Duration,
+    ) -> Result<Bytes, DialError> {
         match self.inner.handle.transport.upgrade() {
-            Some(transport) => calls::ask_status(&transport, member, limit).await,
+            Some(transport) => calls::fetch_status(&transport, member, timeout).await,
             None => Err(DialError::Unreachable("this member has no gRPC transport".to_owned())),
         }
     }

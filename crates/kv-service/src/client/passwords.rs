@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   login ─▶ queue of its address and user ─▶ queue of its address ─▶ a free thread
-//!            pauses after wrong passwords     one check at a time     half of the cores
+//!            backoff after failed logins      one check at a time     half of the cores
 //! ```
 //!
 //! So logins do not delay other requests, and a flood from one address delays a login from another
@@ -30,8 +30,8 @@ const MAX_LOGINS: usize = 1000;
 /// After this many consecutive wrong passwords, the next login waits for [`INITIAL_BACKOFF`]. Each
 /// further failure doubles the backoff, up to [`MAX_BACKOFF`].
 const FREE_FAILURES: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(3);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// Wrong passwords may be forgotten after this time without another one.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 
@@ -98,13 +98,13 @@ impl Client {
         let of_user = passwords.by_user.join(passwords.hasher.hash_one((address, name)))?;
         let arrived = Instant::now();
         let mut failures = of_user.lock().await;
-        let pause = failures.pause(Instant::now());
+        let backoff = failures.backoff(Instant::now());
         // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
         // time.
-        if !pause.is_zero() && arrived.elapsed() > MAX_PAUSE {
+        if !backoff.is_zero() && arrived.elapsed() > MAX_BACKOFF {
             return Err(Error::TooManyRequests);
         }
-        self.inner.handle.sleep(pause).await;
+        self.inner.handle.sleep(backoff).await;
         let first_of_address = of_address.lock_owned().await;
         let thread = passwords.free_thread().await;
 
@@ -167,13 +167,13 @@ struct Failures {
 
 impl Failures {
     /// How long the next login still has to wait.
-    fn pause(&self, now: Instant) -> Duration {
+    fn backoff(&self, now: Instant) -> Duration {
         let (Some(last), Some(doublings)) = (self.last, self.count.checked_sub(FREE_FAILURES))
         else {
             return Duration::ZERO;
         };
-        let pause = (FIRST_PAUSE * 2_u32.saturating_pow(doublings)).min(MAX_PAUSE);
-        pause.saturating_sub(now - last)
+        let backoff = (INITIAL_BACKOFF * 2_u32.saturating_pow(doublings)).min(MAX_BACKOFF);
+        backoff.saturating_sub(now - last)
     }
 
     fn are_recent(&self) -> bool {
@@ -235,10 +235,10 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_limit() {
+    fn the_backoff_doubles_up_to_a_limit() {
         let now = Instant::now();
-        let pause = |count| Failures { count, last: Some(now) }.pause(now).as_millis();
-        assert_eq!([4, 5, 6, 10, u32::MAX].map(pause), [0, 100, 200, 3000, 3000]);
+        let backoff = |count| Failures { count, last: Some(now) }.backoff(now).as_millis();
+        assert_eq!([4, 5, 6, 10, u32::MAX].map(backoff), [0, 100, 200, 3000, 3000]);
     }
 
     #[test]

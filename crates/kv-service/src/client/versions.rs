@@ -1,7 +1,7 @@
 //! Format versions: which commands a cluster may use while its members run different releases.
 //!
 //! ```text
-//!   member   5        4        5      each member tells its own in the handshake
+//!   member   5        4        5      each member reports its own in the handshake
 //!   cluster  ╰─────── 4 ───────╯      the lowest; newer commands are rejected
 //!   data              3               the newest of all commands that were applied
 //! ```

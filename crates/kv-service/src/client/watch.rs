@@ -29,7 +29,7 @@ pub(crate) const HISTORY_READERS: usize = 4;
 const BUSY_REVISIONS: i64 = 8;
 /// While the store is busy, the thread waits this long to batch more events into one read and one
 /// message.
-const BUSY_PAUSE: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
@@ -282,7 +282,7 @@ pub(crate) fn distribute_changes(
             match distributed {
                 // There are more changes.
                 Ok(true) => {}
-                Ok(false) if is_busy => thread::sleep(BUSY_PAUSE),
+                Ok(false) if is_busy => thread::sleep(BATCH_DELAY),
                 Ok(false) => thread::park(),
                 Err(error) => {
                     tracing::error!(%error, "watches have ended: the state cannot be read");

@@ -41,7 +41,7 @@ pub struct SpaceReport {
     /// if unlimited.
     pub free_for_state: Option<u64>,
     /// How many of these bytes storage compactions may need.
-    pub merging: u64,
+    pub compacting: u64,
 }
 
 /// Deleted data is written again as history (old versions, which a history compaction removes
@@ -53,7 +53,7 @@ impl SpaceReport {
     /// compactions, without which deleted data would never be freed.
     pub fn free_for_deletions(&self) -> Option<u64> {
         let bytes =
-            self.free_for_compactions().saturating_sub(self.merging) / WRITES_PER_DELETED_BYTE;
+            self.free_for_compactions().saturating_sub(self.compacting) / WRITES_PER_DELETED_BYTE;
         Some(bytes).filter(|bytes| *bytes < MAX_TOUCHED_BYTES)
     }
 
@@ -102,7 +102,7 @@ impl Disk {
             Ok(spaces) => spaces,
             Err(error) => {
                 self.log_failure("the free disk space is unknown", &error);
-                allow_all_merges(state);
+                allow_all_compactions(state);
                 return SpaceReport {
                     reserve: self.reserve.bytes(u64::MAX),
                     ..SpaceReport::default()
@@ -116,11 +116,11 @@ impl Disk {
             // Half of the reserve is left to the log.
             space.free_for_state = Some(of_state.free_bytes.saturating_sub(reserve / 2));
         }
-        let merging = state.keep_compactions_within(space.free_for_compactions());
+        let compacting = state.keep_compactions_within(space.free_for_compactions());
         if reserve > 0 {
-            space.merging = *merging.as_ref().unwrap_or(&0);
+            space.compacting = *compacting.as_ref().unwrap_or(&0);
             space.temporary =
-                space.merging + WRITES_PER_DELETED_BYTE * deletable.min(MAX_TOUCHED_BYTES);
+                space.compacting + WRITES_PER_DELETED_BYTE * deletable.min(MAX_TOUCHED_BYTES);
         }
         // Report the file system that is nearer to its limit.
         let free_bytes = of_state.free_bytes.saturating_sub(space.temporary);
@@ -128,7 +128,7 @@ impl Disk {
             let reserve = self.reserve.bytes(least.total_bytes);
             space = SpaceReport { disk_space: Some(least), reserve, temporary: 0, ..space };
         }
-        match (merging, self.keep_ballast(&space, least)) {
+        match (compacting, self.keep_ballast(&space, least)) {
             (Ok(_), Ok(())) => self.last_failure = None,
             (Err(error), _) => {
                 self.log_failure("merges cannot be limited to the free space", &error)
@@ -166,9 +166,9 @@ impl Disk {
     ) -> DiskThread {
         let (sender, requests) = mpsc::channel::<oneshot::Sender<SpaceReport>>();
         runtime.spawn_blocking(move || {
-            while let Ok(answer) = requests.recv() {
+            while let Ok(sender) = requests.recv() {
                 // The caller may be gone.
-                let _ = answer.send(self.check(&*state, deletable()));
+                let _ = sender.send(self.check(&*state, deletable()));
             }
         });
         DiskThread(sender)
@@ -205,7 +205,7 @@ impl Disk {
 
 /// Removes the limit on storage compactions, for a state whose disk is unknown. A failure is
 /// retried at the next check.
-pub fn allow_all_merges(state: &dyn StateStore) {
+pub fn allow_all_compactions(state: &dyn StateStore) {
     let _ = state.keep_compactions_within(u64::MAX);
 }
 
@@ -215,9 +215,9 @@ pub struct DiskThread(mpsc::Sender<oneshot::Sender<SpaceReport>>);
 impl DiskThread {
     /// Checks the disk; `None` if the thread is gone.
     pub async fn check(&self) -> Option<SpaceReport> {
-        let (answer, answered) = oneshot::channel();
-        self.0.send(answer).ok()?;
-        answered.await.ok()
+        let (sender, report) = oneshot::channel();
+        self.0.send(sender).ok()?;
+        report.await.ok()
     }
 }
 
@@ -225,13 +225,13 @@ const BALLAST: &str = "ballast";
 
 /// A file in the data directory that only reserves disk space. It is safe to delete at any time,
 /// even by hand.
-pub struct Ballast {
+struct Ballast {
     directory: PathBuf,
 }
 
 impl Ballast {
     /// The ballast in this directory, which may not exist yet.
-    pub fn new(directory: &Path) -> Ballast {
+    fn new(directory: &Path) -> Ballast {
         Ballast { directory: directory.to_owned() }
     }
 
@@ -240,7 +240,7 @@ impl Ballast {
     /// # Errors
     ///
     /// If the disk reports an error.
-    pub fn bytes(&self) -> io::Result<u64> {
+    fn bytes(&self) -> io::Result<u64> {
         match fs::metadata(self.directory.join(BALLAST)) {
             Ok(found) => Ok(found.len()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
@@ -253,7 +253,7 @@ impl Ballast {
     /// # Errors
     ///
     /// If there is not enough space. Then there is no ballast.
-    pub fn create(&self, bytes: u64) -> io::Result<()> {
+    fn create(&self, bytes: u64) -> io::Result<()> {
         self.delete()?;
         let files = OsFiles::new(&self.directory)?;
         let file = files.create(BALLAST)?;
@@ -268,7 +268,7 @@ impl Ballast {
     /// # Errors
     ///
     /// If the disk reports an error.
-    pub fn delete(&self) -> io::Result<()> {
+    fn delete(&self) -> io::Result<()> {
         match fs::remove_file(self.directory.join(BALLAST)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -364,15 +364,15 @@ mod tests {
     }
 
     #[test]
-    fn many_deletions_leave_space_for_merges() {
+    fn many_deletions_leave_space_for_compactions() {
         let mut space =
-            SpaceReport { free_for_state: Some(1000), merging: 300, ..SpaceReport::default() };
+            SpaceReport { free_for_state: Some(1000), compacting: 300, ..SpaceReport::default() };
         while let Some(bytes @ 1..) = space.free_for_deletions() {
             // The deleted data is written as history, which compactions must rewrite.
             space.free_for_state = space.free_for_state.map(|free| free - bytes);
-            space.merging += bytes;
+            space.compacting += bytes;
         }
-        assert_eq!((space.free_for_compactions(), space.merging), (650, 650));
+        assert_eq!((space.free_for_compactions(), space.compacting), (650, 650));
     }
 
     /// The state has its own file system. Holds the free bytes there, and those of the other
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn merges_and_deletions_need_space_only_on_the_disk_of_the_state() {
+    fn compactions_and_deletions_need_space_only_on_the_disk_of_the_state() {
         let temp = tempfile::tempdir().unwrap();
         let check = |others, state_bytes| {
             let (reserve, ballast) = (DiskReserve::Bytes(64), Ballast::new(temp.path()));

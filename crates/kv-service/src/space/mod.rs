@@ -41,5 +41,5 @@
 mod disk;
 mod limiter;
 
-pub use disk::{Disk, DiskThread, SpaceReport, allow_all_merges};
+pub use disk::{Disk, DiskThread, SpaceReport, allow_all_compactions};
 pub use limiter::SpaceLimiter;

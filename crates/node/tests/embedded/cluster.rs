@@ -144,7 +144,7 @@ async fn a_member_that_lost_its_directory_is_rejected() {
     cluster.stop("n3").await;
     std::fs::remove_dir_all(cluster.directory.path().join("n3")).unwrap();
     match cluster.builder("n3").start().await {
-        Err(StartError::Replica(balsa::replica::StartError::WasThereBefore { .. })) => {}
+        Err(StartError::Replica(balsa::replica::StartError::DataDirectoryLost { .. })) => {}
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("a wiped member must not start"),
     }

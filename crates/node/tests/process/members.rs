@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bench::process::ProcessError;
 use proto::etcdserverpb::RangeRequest;
 use raft_core::{Incarnation, NodeId};
-use raft_net::grpc::{Options, ask_about_lost_data_directory};
+use raft_net::grpc::{Options, check_lost_data_directory};
 use raft_net::{Identity, PeerAddress};
 use tonic::{Code, Status};
 
@@ -194,7 +194,7 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
     let address: PeerAddress = cluster.peer_url(by).parse().expect("an address");
     cluster
         .until("the directory is recorded", STEP_TIMEOUT, async |_| {
-            let answer = ask_about_lost_data_directory(
+            let answer = check_lost_data_directory(
                 &identity,
                 &Options::default(),
                 peer,

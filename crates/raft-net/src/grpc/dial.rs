@@ -47,7 +47,7 @@ pub enum DialError {
     TimedOut(u128),
     /// The response is invalid.
     #[error("the answer is invalid: {0}")]
-    InvalidAnswer(#[from] DecodeError),
+    InvalidResponse(#[from] DecodeError),
     /// The handshake was rejected.
     #[error("{error}")]
     Rejected {
@@ -137,7 +137,7 @@ impl Call<'_> {
             let first = first.and_then(|reply| reply.message);
             Ok((codec::required(first, "the answer to the hello message")?, replies))
         };
-        let (first, replies) = self.with_time_limit(handshake).await?;
+        let (first, replies) = self.with_timeout(handshake).await?;
         match first {
             wire::lane_reply::Message::Rejection(rejection) => {
                 let error = codec::rejection_from_wire(&rejection)?;
@@ -158,14 +158,14 @@ impl Call<'_> {
     /// # Errors
     ///
     /// Those of [`Call::open_lane`].
-    pub async fn ask_about_member(
+    pub async fn inquire(
         &self,
         addresses: &[PeerAddress],
         member: NodeId,
     ) -> Result<wire::InquireReply, DialError> {
         let mut failure = None;
         for address in addresses {
-            match self.ask_about_member_at(address, member).await {
+            match self.inquire_at(address, member).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => failure = Some(more_important(failure, error)),
             }
@@ -173,13 +173,13 @@ impl Call<'_> {
         Err(failure.unwrap_or_else(no_address))
     }
 
-    async fn ask_about_member_at(
+    async fn inquire_at(
         &self,
         address: &PeerAddress,
         member: NodeId,
     ) -> Result<wire::InquireReply, DialError> {
         let mut client = connect(address, self.options).await?;
-        self.ask_about_member_on(&mut client, member).await
+        self.inquire_on(&mut client, member).await
     }
 
     /// Makes the same request on an open connection.
@@ -187,7 +187,7 @@ impl Call<'_> {
     /// # Errors
     ///
     /// Those of [`Call::open_lane`].
-    pub async fn ask_about_member_on(
+    pub async fn inquire_on(
         &self,
         client: &mut PeerClient<Channel>,
         member: NodeId,
@@ -198,7 +198,7 @@ impl Call<'_> {
             member: member.0,
         };
         let reply = async { Ok(client.inquire(request).await.map_err(from_status)?.into_inner()) };
-        let reply = self.with_time_limit(reply).await?;
+        let reply = self.with_timeout(reply).await?;
         if reply.sender != self.peer.0 {
             let error = HandshakeError::Receiver { expected: self.peer.0, found: reply.sender };
             return Err(DialError::Rejected { by_peer: false, error });
@@ -211,20 +211,20 @@ impl Call<'_> {
     /// # Errors
     ///
     /// Those of [`Call::open_lane`].
-    pub async fn ask_incarnation(
+    pub async fn fetch_incarnation(
         &self,
         addresses: &[PeerAddress],
     ) -> Result<Incarnation, DialError> {
-        let reply = self.ask_about_member(addresses, self.identity.node).await?;
+        let reply = self.inquire(addresses, self.identity.node).await?;
         Ok(Incarnation(reply.incarnation))
     }
 
-    async fn with_time_limit<T>(
+    async fn with_timeout<T>(
         &self,
-        answer: impl Future<Output = Result<T, DialError>>,
+        response: impl Future<Output = Result<T, DialError>>,
     ) -> Result<T, DialError> {
         let limit = self.options.handshake_timeout;
-        timeout(limit, answer).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
+        timeout(limit, response).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
     }
 }
 

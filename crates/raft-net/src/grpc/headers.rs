@@ -141,9 +141,12 @@ mod tests {
     #[test]
     fn valid_messages_pass_however_they_are_split() {
         let stream = stream(&[0, 1, 300, 4, 70_000]);
-        for piece in [1, 2, 3, 7, 64, 1000, stream.len()] {
+        for chunk_bytes in [1, 2, 3, 7, 64, 1000, stream.len()] {
             let mut headers = HeaderCheck::default();
-            assert!(stream.chunks(piece).all(|bytes| headers.check(bytes).is_ok()), "{piece}");
+            assert!(
+                stream.chunks(chunk_bytes).all(|bytes| headers.check(bytes).is_ok()),
+                "{chunk_bytes}"
+            );
             assert_eq!((headers.filled, headers.left), (0, 0));
         }
     }

@@ -71,7 +71,7 @@ impl LaneTask {
     async fn dial_forever(&self) {
         let options = &self.shared.options;
         let seed = self.shared.identity.incarnation.0 ^ self.peer.0 ^ self.lane as u64;
-        let mut pauses = RedialPauses::new(options.backoff_min, options.backoff_max, seed);
+        let mut backoff = RedialBackoff::new(options.backoff_min, options.backoff_max, seed);
         let mut redial_requests = self.redial_requests.clone();
         let mut last_request = None;
         let mut outage = Outage::default();
@@ -79,7 +79,7 @@ impl LaneTask {
             if self.lane == Lane::Snapshot {
                 self.queue.wait_until_filled().await;
             }
-            self.wait(pauses.next(), &mut redial_requests, &mut last_request).await;
+            self.wait(backoff.next(), &mut redial_requests, &mut last_request).await;
             if self.queue.is_closed() {
                 return;
             }
@@ -93,7 +93,7 @@ impl LaneTask {
                     self.serve(session, outdated).await;
                     // A peer that closes the connection immediately must not cause a busy loop.
                     if since.elapsed() >= options.backoff_max {
-                        pauses.reset();
+                        backoff.reset();
                     }
                 }
                 Err(error) => {
@@ -104,7 +104,7 @@ impl LaneTask {
                         tracing::warn!(peer = self.label, ?urls, %error, "peer cannot be reached");
                     }
                     if let DialError::Rejected { by_peer, error } = error {
-                        pauses.slow_down();
+                        backoff.slow_down();
                         self.shared.report_rejection(self.peer, by_peer, error);
                     }
                 }
@@ -117,21 +117,21 @@ impl LaneTask {
     /// in quick succession, the minimum backoff still applies.
     async fn wait(
         &self,
-        pause: Duration,
+        delay: Duration,
         redial_requests: &mut watch::Receiver<()>,
         last_request: &mut Option<Instant>,
     ) {
         let options = &self.shared.options;
-        if pause.is_zero() {
+        if delay.is_zero() {
             return;
         }
         tokio::select! {
-            () = sleep(pause) => {}
+            () = sleep(delay) => {}
             _ = redial_requests.changed() => {
                 let recent = last_request.is_some_and(|last| last.elapsed() < options.backoff_max);
                 *last_request = Some(Instant::now());
                 if recent {
-                    sleep(pause.min(options.backoff_min)).await;
+                    sleep(delay.min(options.backoff_min)).await;
                 }
             }
         }
@@ -239,7 +239,7 @@ impl LaneTask {
         loop {
             let began = Instant::now();
             let call = self.shared.call(self.peer);
-            match call.ask_about_member_on(client, self.shared.identity.node).await {
+            match call.inquire_on(client, self.shared.identity.node).await {
                 // Without a response, report the timeout as the round-trip time.
                 Ok(_) | Err(DialError::TimedOut(_)) => {
                     let took = began.elapsed();
@@ -297,16 +297,16 @@ impl Outage {
 
 /// The delays between dials: none before the first, then a [`Backoff`] with up to 50% subtracted as
 /// jitter, so that nodes that lost the same peer do not all reconnect at once.
-struct RedialPauses {
+struct RedialBackoff {
     backoff: Backoff,
     is_first: bool,
     seed: u64,
 }
 
-impl RedialPauses {
+impl RedialBackoff {
     /// `seed` should differ between nodes, lanes and incarnations.
-    fn new(min: Duration, max: Duration, seed: u64) -> RedialPauses {
-        RedialPauses { backoff: Backoff::new(min, max), is_first: true, seed }
+    fn new(min: Duration, max: Duration, seed: u64) -> RedialBackoff {
+        RedialBackoff { backoff: Backoff::new(min, max), is_first: true, seed }
     }
 
     /// The delay before the next dial.
@@ -316,7 +316,7 @@ impl RedialPauses {
         }
         self.seed = mix(self.seed);
         let thousandths = 500 + (self.seed % 501) as u32;
-        self.backoff.next_pause() * thousandths / 1000
+        self.backoff.next_delay() * thousandths / 1000
     }
 
     /// Jumps to the maximum delay, for a failure that is not transient.
@@ -511,26 +511,26 @@ mod tests {
     }
 
     #[test]
-    fn the_first_redial_has_no_pause_and_later_pauses_double() {
+    fn the_first_redial_is_immediate_and_later_delays_double() {
         let ms = Duration::from_millis;
-        let mut pauses = RedialPauses::new(ms(20), ms(1000), 1);
-        assert_eq!(pauses.next(), Duration::ZERO);
+        let mut backoff = RedialBackoff::new(ms(20), ms(1000), 1);
+        assert_eq!(backoff.next(), Duration::ZERO);
         for longest in [20, 40, 80, 160, 320, 640, 1000, 1000, 1000] {
-            let wait = pauses.next();
+            let wait = backoff.next();
             assert!(wait >= ms(longest) / 2 && wait <= ms(longest), "{wait:?} of {longest} ms");
         }
-        pauses.reset();
-        assert_eq!(pauses.next(), Duration::ZERO);
-        pauses.slow_down();
-        assert!(pauses.next() >= ms(500));
+        backoff.reset();
+        assert_eq!(backoff.next(), Duration::ZERO);
+        backoff.slow_down();
+        assert!(backoff.next() >= ms(500));
     }
 
     #[test]
-    fn pauses_differ_between_seeds() {
+    fn jitter_differs_between_seeds() {
         let waits = |seed| {
             let (min, max) = (Duration::from_millis(20), Duration::from_secs(1));
-            let mut pauses = RedialPauses::new(min, max, seed);
-            (0..8).map(|_| pauses.next()).collect::<Vec<_>>()
+            let mut backoff = RedialBackoff::new(min, max, seed);
+            (0..8).map(|_| backoff.next()).collect::<Vec<_>>()
         };
         assert_eq!(waits(1), waits(1));
         assert_ne!(waits(1), waits(2));

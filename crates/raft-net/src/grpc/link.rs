@@ -134,7 +134,7 @@ impl Link {
             shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
         let outcome = tokio::select! {
             () = self.stop.cancelled() => None,
-            outcome = call.ask_incarnation(&addresses) => Some(outcome),
+            outcome = call.fetch_incarnation(&addresses) => Some(outcome),
         };
         self.probing.store(false, Ordering::Release);
         let gone = match outcome {

@@ -35,7 +35,7 @@ pub struct LostDataDirectory {
 /// # Errors
 ///
 /// If the peer is unreachable, or a different node responds.
-pub async fn ask_about_lost_data_directory(
+pub async fn check_lost_data_directory(
     identity: &Identity,
     options: &Options,
     peer: NodeId,
@@ -43,7 +43,7 @@ pub async fn ask_about_lost_data_directory(
 ) -> Result<LostDataDirectory, DialError> {
     let options = &options.clone().bounded();
     let call = Call { identity, options, peer, recorded_storage_id: None, addresses: Vec::new() };
-    let reply = call.ask_about_member(addresses, identity.node).await?;
+    let reply = call.inquire(addresses, identity.node).await?;
     Ok(LostDataDirectory {
         incarnation: Incarnation(reply.incarnation),
         storage_id: reply.storage_id,
@@ -70,7 +70,7 @@ pub struct ClusterMembers {
 /// # Errors
 ///
 /// If no node responds, or the response is invalid.
-pub async fn ask_members(
+pub async fn fetch_members(
     options: &Options,
     address: &PeerAddress,
 ) -> Result<ClusterMembers, DialError> {
@@ -108,7 +108,7 @@ pub struct ChangeCall {
 /// # Errors
 ///
 /// See [`ChangeFailure`].
-pub async fn ask_change(
+pub async fn request_change(
     options: &Options,
     addresses: &[PeerAddress],
     call: ChangeCall,
@@ -123,8 +123,8 @@ pub async fn ask_change(
             timeout_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
             change: Some(codec::change_to_wire(change)),
         };
-        let answer = timeout(limit + EXTRA_WAIT, client.change_members(request)).await;
-        return match answer {
+        let response = timeout(limit + EXTRA_WAIT, client.change_members(request)).await;
+        return match response {
             Ok(Ok(reply)) => {
                 codec::outcome_from_wire(reply.into_inner()).unwrap_or(Err(ChangeFailure::Unknown))
             }

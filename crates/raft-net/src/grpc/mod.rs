@@ -63,8 +63,8 @@ pub use application::{
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};
 pub use member_calls::{
-    ChangeCall, ClusterMembers, LostDataDirectory, ask_about_lost_data_directory, ask_change,
-    ask_members,
+    ChangeCall, ClusterMembers, LostDataDirectory, check_lost_data_directory, fetch_members,
+    request_change,
 };
 pub use shared::EventSink;
 

@@ -202,7 +202,7 @@ mod tests {
     const NEW: Incarnation = Incarnation(11);
 
     #[test]
-    fn a_process_has_ended_after_its_last_stream_and_a_rejected_dial() {
+    fn a_process_has_ended_after_its_last_stream_and_a_refused_dial() {
         let processes = PeerProcesses::default();
         processes.opened(PEER, OLD, 1);
         processes.opened(PEER, OLD, 1);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_dial_that_began_before_the_stream_closed_does_not_count() {
+    fn a_refused_dial_that_began_before_the_stream_closed_does_not_count() {
         let processes = PeerProcesses::default();
         let early = processes.begin_dial();
         processes.opened(PEER, OLD, 1);
@@ -254,7 +254,7 @@ mod tests {
     /// A dial reached the old process, which was slow to respond. The new process connected in the
     /// meantime.
     #[test]
-    fn a_late_answer_of_an_earlier_incarnation_does_not_end_the_later_one() {
+    fn a_late_response_of_an_earlier_incarnation_does_not_end_the_later_one() {
         let processes = PeerProcesses::default();
         let early = processes.begin_dial();
         let cut = processes.opened(PEER, NEW, 1).cut;

@@ -80,7 +80,7 @@ impl peer_server::Peer for PeerService {
         let hello = codec::hello_from_wire(Some(hello)).map_err(invalid)?;
         let peer = hello.sender;
         let (replies, stream) = mpsc::channel(2);
-        let answer = match self.check_hello(&hello) {
+        let response = match self.check_hello(&hello) {
             Ok(()) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
                 let format_version = self.shared.options.format_version;
@@ -102,8 +102,8 @@ impl peer_server::Peer for PeerService {
                 wire::lane_reply::Message::Rejection(codec::rejection_to_wire(&error))
             }
         };
-        let answer = wire::LaneReply { message: Some(answer) };
-        replies.try_send(Ok(answer)).expect("the channel is new and has room");
+        let response = wire::LaneReply { message: Some(response) };
+        replies.try_send(Ok(response)).expect("the channel is new and has room");
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 

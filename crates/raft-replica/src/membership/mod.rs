@@ -44,7 +44,7 @@ pub fn member_id(peer_urls: &[String], token: &str) -> NodeId {
 /// The id of a member that is added to a running cluster: the first 8 bytes of the SHA-1 hash of
 /// its sorted peer URLs and the time, in seconds since 1970. As in etcd, the time takes the place
 /// of the token. It makes the id differ from those of earlier members at the same URLs.
-pub(crate) fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
+fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }
 
@@ -59,8 +59,8 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
 /// The id of a cluster that is bootstrapped from restored data. `empty_id` is the id that it would
 /// have without data. Raft assumes that all members start from the same state, and never compares
 /// them. With this id, members with different states reject each other.
-pub fn restored_cluster_id(founded: u64, state_hash: u128) -> u64 {
-    first_bytes([&founded.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
+pub fn restored_cluster_id(empty_id: u64, state_hash: u128) -> u64 {
+    first_bytes([&empty_id.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
 }
 
 fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
@@ -111,7 +111,7 @@ pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
 
 /// Encodes the name and the URLs as a [`Member::context`], one per line. None of them contains a
 /// line break.
-pub(crate) fn encode(initial_member: &InitialMember) -> Bytes {
+fn encode(initial_member: &InitialMember) -> Bytes {
     let mut urls = initial_member.peer_urls.clone();
     urls.sort();
     let mut lines = vec![initial_member.name.clone()];

@@ -17,7 +17,8 @@ use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
-use raft_net::grpc::{ChangeCall, ask_change};
+use raft_driver::request::{NotDone, RequestError};
+use raft_net::grpc::{ChangeCall, request_change};
 use raft_net::{
     ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, MemberChange,
     MemberService, MemberStatus,
@@ -27,7 +28,6 @@ use super::handle::{NodeHandle, RETRY_BACKOFF};
 use crate::membership::peers;
 use crate::membership::rules::{self, Cluster};
 use crate::replica::CallError;
-use raft_driver::request::{NotDone, RequestError};
 
 /// How often to poll whether a change is durable.
 const DISK_POLL: Duration = Duration::from_millis(2);
@@ -66,24 +66,24 @@ impl<R: Send + 'static> NodeHandle<R> {
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
         let call = ChangeCall { cluster: self.cluster, change: change.clone(), timeout: left };
         let options = self.peer_options.clone();
-        let asking = async move { ask_change(&options, &addresses, call).await };
-        self.runtime.spawn(asking).await.unwrap_or(Err(ChangeFailure::Unknown))
+        let request = async move { request_change(&options, &addresses, call).await };
+        self.runtime.spawn(request).await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
     /// Makes a change, if this node is the leader.
-    async fn change_as_leader(&self, change: &MemberChange, limit: Duration) -> ChangeOutcome {
+    async fn change_as_leader(&self, change: &MemberChange, timeout: Duration) -> ChangeOutcome {
         let began = Instant::now();
         // If another change is in progress, the caller retries.
         let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
         // Wait until all committed entries are applied here. They record which members have started
         // and which were removed.
-        self.replica.read_index(limit).await.map_err(|_| ChangeFailure::NotMade)?;
+        self.replica.read_index(timeout).await.map_err(|_| ChangeFailure::NotMade)?;
         let status = self.replica.status();
         if status.role != RoleName::Leader {
             return Err(ChangeFailure::NotMade);
         }
         let (member, step) = self.check(change, &status)?;
-        let left = limit.saturating_sub(began.elapsed());
+        let left = timeout.saturating_sub(began.elapsed());
         if *change == MemberChange::Remove(self.member) && status.membership.voters.len() > 1 {
             match self.replica.transfer_leadership(None, left).await {
                 Ok(next) => {
@@ -120,8 +120,8 @@ impl<R: Send + 'static> NodeHandle<R> {
     async fn wait_until_durable(&self, member: NodeId) {
         loop {
             let status = self.replica.status();
-            let is_there = status.membership.members.contains_key(&member);
-            if is_there && status.durable >= status.membership_index {
+            let is_member = status.membership.members.contains_key(&member);
+            if is_member && status.durable >= status.membership_index {
                 return;
             }
             self.sleep(DISK_POLL).await;

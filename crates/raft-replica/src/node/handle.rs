@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Rejection};
+use raft_driver::request::{NotDone, RequestError};
 use raft_net::MemberStatus;
 use raft_net::grpc::{GrpcTransport, Options};
 use raft_storage::StorageError;
@@ -13,7 +14,6 @@ use tokio::runtime::Handle;
 
 use crate::membership::ChangePolicy;
 use crate::replica::{CallError, ReplicaHandle};
-use raft_driver::request::{NotDone, RequestError};
 
 /// The maximum backoff before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -64,11 +64,11 @@ impl<R: Send + 'static> NodeHandle<R> {
     ///
     /// See [`CallError`].
     pub async fn write(&self, format: u8, payload: Bytes) -> Result<R, CallError> {
-        let ask = |timeout| {
+        let attempt = |timeout| {
             let (replica, payload) = (self.replica.clone(), payload.clone());
             async move { replica.write(format, payload, timeout).await }
         };
-        Ok(self.retry_without_leader(ask).await?.1)
+        Ok(self.retry_without_leader(attempt).await?.1)
     }
 
     /// Waits until the local state includes every write that any node acknowledged before this call
@@ -78,22 +78,25 @@ impl<R: Send + 'static> NodeHandle<R> {
     ///
     /// See [`CallError`].
     pub async fn read_index(&self) -> Result<(), CallError> {
-        let ask = |timeout| {
+        let attempt = |timeout| {
             let replica = self.replica.clone();
             async move { replica.read_index(timeout).await }
         };
-        self.retry_without_leader(ask).await.map(drop)
+        self.retry_without_leader(attempt).await.map(drop)
     }
 
     /// Retries a request while there is no leader, until its timeout.
-    async fn retry_without_leader<T, F>(&self, ask: impl Fn(Duration) -> F) -> Result<T, CallError>
+    async fn retry_without_leader<T, F>(
+        &self,
+        attempt: impl Fn(Duration) -> F,
+    ) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
         let began = Instant::now();
         let mut left = self.timeout;
         loop {
-            match ask(left).await {
+            match attempt(left).await {
                 Err(error) if lacks_leader(error) => {
                     self.wait_for_leader_change().await;
                     left = self.timeout.saturating_sub(began.elapsed());
@@ -101,7 +104,7 @@ impl<R: Send + 'static> NodeHandle<R> {
                         return Err(error);
                     }
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_core::{Membership, NodeId};
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
 use raft_net::{Peer, Transport, member_label};
 
 use crate::membership::peers;
 use crate::replica::{Observer, Span, lock};
 use crate::settings::{SettingNames, Settings};
-use raft_driver::Worker;
-use raft_driver::queues::Notice;
 
 /// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
 /// user's observer.

@@ -8,7 +8,7 @@
 //! ```text
 //!   ReplicaHandle ─ requests ─▶ ┌ Raft ┐ ─ frames ─▶ transport
 //!        ▲                      └──────┘ ◀─ events ─
-//!        └────── answers ─────── Log, Apply, Fetch, Snapshot
+//!        └───── responses ────── Log, Apply, Fetch, Snapshot
 //! ```
 //!
 //! A [`Replica`] ends when it is stopped, when the protocol requires it, or when a worker fails.
@@ -26,13 +26,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Change, Index, NodeId, Position, Status, StopReason};
-use raft_net::{Transport, TransportEvent};
-use raft_storage::StateMachine;
-use tokio::sync::{oneshot, watch};
-
 use raft_driver::recovery::Stores;
 use raft_driver::request::{Done, RequestBody, RequestError, TooManyRequests, Unknown};
 use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
+use raft_net::{Transport, TransportEvent};
+use raft_storage::StateMachine;
+use tokio::sync::{oneshot, watch};
 
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
 pub(crate) use shared::lock;
@@ -212,7 +211,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ) -> Result<(Position, R), CallError> {
         match self.call(RequestBody::Write { format, payload }, timeout).await? {
             Done::Written { position, reply } => Ok((position, reply)),
-            _ => unreachable!("the answer to a write is `Written`"),
+            _ => unreachable!("the response to a write is `Written`"),
         }
     }
 
@@ -225,7 +224,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     pub async fn read_index(&self, timeout: Duration) -> Result<Index, CallError> {
         match self.call(RequestBody::Read, timeout).await? {
             Done::Readable(index) => Ok(index),
-            _ => unreachable!("the answer to a read is `Readable`"),
+            _ => unreachable!("the response to a read is `Readable`"),
         }
     }
 
@@ -241,7 +240,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ) -> Result<Position, CallError> {
         match self.call(RequestBody::ChangeMembership(change), timeout).await? {
             Done::Changed(position) => Ok(position),
-            _ => unreachable!("the answer to a change is `Changed`"),
+            _ => unreachable!("the response to a change is `Changed`"),
         }
     }
 
@@ -258,7 +257,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ) -> Result<NodeId, CallError> {
         match self.call(RequestBody::TransferLeadership(to), timeout).await? {
             Done::Transferred(leader) => Ok(leader),
-            _ => unreachable!("the answer to a transfer is `Transferred`"),
+            _ => unreachable!("the response to a transfer is `Transferred`"),
         }
     }
 
@@ -296,18 +295,18 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     async fn call(&self, body: RequestBody, timeout: Duration) -> Result<Done<R>, CallError> {
-        let (caller, answer) = oneshot::channel();
+        let (caller, response) = oneshot::channel();
         let is_alone = self.shared.submit(body, timeout, caller)?;
         if !is_alone {
             // Batch requests that arrive together into one run of the Raft worker: one log write,
             // one frame to each peer, one ReadIndex round.
             let if_dropped = WakeRaft(&self.shared);
-            let_others_run().await;
+            yield_now().await;
             std::mem::forget(if_dropped);
         }
         self.shared.run_raft();
         // The sender is dropped without a response when the replica ends.
-        let result = answer.await.unwrap_or(Err(RequestError::Unknown(Unknown::Stopping)));
+        let result = response.await.unwrap_or(Err(RequestError::Unknown(Unknown::Stopping)));
         Ok(result?)
     }
 }
@@ -334,7 +333,7 @@ impl<R> Drop for WakeRaft<'_, R> {
 }
 
 /// Yields once to the other ready tasks on this thread, in any async runtime.
-async fn let_others_run() {
+async fn yield_now() {
     let mut have_run = false;
     poll_fn(|context| {
         if std::mem::replace(&mut have_run, true) {

@@ -2,18 +2,18 @@
 //!
 //! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
 //! are also trace events with the target [`TRACE_TARGET`]: `turn` for each run that had work,
-//! `asked` for each request, and `answered` for each batch of responses. They show how a request
+//! `asked` for each request, and `completed` for each batch of responses. They show how a request
 //! passes through the threads of several nodes. Their field `at_us` is the Unix time in
 //! microseconds (for a run, its end), so events of several processes on one machine can be
 //! compared. Without a subscriber they cost almost nothing.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use raft_driver::Worker;
+use raft_driver::queues::{Notice, Output};
 use tracing::{Level, enabled, trace};
 
 use super::Span;
-use raft_driver::Worker;
-use raft_driver::queues::{Notice, Output};
 
 /// The target of the trace events. Their level is `trace`.
 pub const TRACE_TARGET: &str = "balsa::turns";
@@ -75,7 +75,7 @@ pub(super) fn trace_request() {
 }
 
 /// Traces a batch of responses that is about to be sent.
-pub(super) fn trace_answers(requests: usize) {
+pub(super) fn trace_responses(requests: usize) {
     if enabled!(target: TRACE_TARGET, Level::TRACE) {
         trace!(target: TRACE_TARGET, at_us = now_us(), requests, "answered");
     }

@@ -24,18 +24,18 @@ use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
 use raft_core::{Event, NodeId, RoleName, Status, StopReason, Term, Time};
-use raft_net::{Transport, TransportEvent};
-use tokio::sync::{oneshot, watch};
-
-use super::CallError;
-use super::observer::{self, Observer};
-use super::traces::Tracer;
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
 use raft_driver::request::{
     CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError, Response,
 };
 use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
+use raft_net::{Transport, TransportEvent};
+use tokio::sync::{oneshot, watch};
+
+use super::CallError;
+use super::observer::{self, Observer};
+use super::traces::Tracer;
 
 /// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
 /// work.
@@ -412,7 +412,7 @@ impl<R> Shared<R> {
             }
         }
         self.send(&mut output.outgoing);
-        self.answer(&mut output.outgoing);
+        self.respond(&mut output.outgoing);
         // Last, so that callers do not wait for this run.
         if is_urgent[Worker::Raft as usize] {
             self.run_raft();
@@ -428,7 +428,7 @@ impl<R> Shared<R> {
     }
 
     /// Delivers notices to the observer and responses to callers.
-    fn answer(&self, outgoing: &mut Outgoing<R>) {
+    fn respond(&self, outgoing: &mut Outgoing<R>) {
         for notice in outgoing.notices.drain(..) {
             if let Notice::RoleChanged { role, term, leader } = notice {
                 self.leadership.send_replace(Leadership { role, term, leader });
@@ -439,10 +439,10 @@ impl<R> Shared<R> {
             let mut calls = lock(&self.calls);
             let complete =
                 |Response { call, result }| Some((calls.as_mut()?.complete(call)?, result));
-            let answered: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
+            let completed: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
             drop(calls);
-            observer::trace_answers(answered.len());
-            for (caller, result) in answered {
+            observer::trace_responses(completed.len());
+            for (caller, result) in completed {
                 // The caller may be gone.
                 let _ = caller.send(result);
             }
@@ -574,7 +574,7 @@ impl<R> WorkerThread<R> {
             shared.abandon_raft(&mut output);
         }
         // The stores are closed by now, so a caller that gets its response may reopen them.
-        shared.answer(&mut output.outgoing);
+        shared.respond(&mut output.outgoing);
         result
     }
 }

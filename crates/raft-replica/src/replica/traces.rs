@@ -27,11 +27,11 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
+use raft_driver::queues::{ApplyItem, Output};
+use raft_driver::request::{CallId, Done, RequestError};
 use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
-use raft_driver::queues::{ApplyItem, Output};
-use raft_driver::request::{CallId, Done, RequestError};
 
 /// The maximum number of traced entries, and of traced forwarded writes. Beyond that the oldest are
 /// evicted, and their traces miss spans.
@@ -90,7 +90,7 @@ impl Trace {
     }
 
     /// When the last request completed.
-    pub fn last_answer(&self) -> Option<SystemTime> {
+    pub fn last_response(&self) -> Option<SystemTime> {
         lock(&self.times).1
     }
 

@@ -222,9 +222,8 @@ mod tests {
     use raft_storage::testing::conformance::{MachineFixture, state_machine};
     use serde::{Deserialize, Serialize};
 
-    use crate::replicated::encode;
-
     use super::*;
+    use crate::replicated::encode;
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Text(String);

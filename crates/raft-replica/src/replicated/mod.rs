@@ -16,6 +16,7 @@ use std::net::ToSocketAddrs;
 use std::sync::Arc;
 
 use raft_core::NodeId;
+use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_net::socket::ListenAddress;
 use raft_net::{ChangeFailure, MemberChange, MemberStatus, PeerAddress};
 use serde::Serialize;
@@ -29,7 +30,6 @@ use crate::replica::{CallError, Ending, ReplicaHandle};
 use crate::runtime::NodeRuntime;
 use crate::settings::LogLocation;
 use crate::{membership, start};
-use raft_driver::request::{NotDone, RequestError, Unknown};
 
 use machine::{FORMAT, Machine, Reader};
 

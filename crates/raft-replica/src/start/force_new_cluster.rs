@@ -15,7 +15,7 @@ use raft_net::{Identity, member_label};
 use raft_storage::StorageError;
 use raft_storage::files::{Files as _, OsFiles};
 
-use super::join::ask_peers;
+use super::join::query_peers;
 use crate::error::StartError;
 use crate::membership::{self, peers};
 use crate::node::NodeHandle;
@@ -23,7 +23,7 @@ use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 
 /// The marker file.
-const DONE: &str = "new-cluster-forced";
+const MARKER: &str = "new-cluster-forced";
 
 /// Returns whether this start must force a new cluster, and logs which members will be removed.
 /// Without the setting, deletes the marker file. `found` is the node's last log position, with the
@@ -38,7 +38,7 @@ pub async fn begin(
     identity: &Identity,
     found: &SnapshotMeta,
 ) -> Result<bool, StartError> {
-    let (done, setting) = (settings.data_dir.join(DONE), settings.names.force_new_cluster);
+    let (done, setting) = (settings.data_dir.join(MARKER), settings.names.force_new_cluster);
     if !settings.forces_new_cluster {
         remove(&done).map_err(|error| failed("remove", &done, error))?;
         return Ok(false);
@@ -61,17 +61,17 @@ pub async fn begin(
         record_done(&settings.data_dir)?;
         return Ok(false);
     }
-    let answered = match settings.transport {
+    let responders = match settings.transport {
         Some(_) => Vec::new(),
-        None => ask_peers(runtime, settings, identity, peers(membership)).await,
+        None => query_peers(runtime, settings, identity, peers(membership)).await,
     };
-    let answered: Vec<NodeId> = answered.into_iter().map(|(id, _)| id).collect();
-    let runs = |id| !is_other(id) || answered.contains(&id);
-    if !answered.is_empty() && membership.has_quorum(runs) {
+    let responders: Vec<NodeId> = responders.into_iter().map(|(id, _)| id).collect();
+    let runs = |id| !is_other(id) || responders.contains(&id);
+    if !responders.is_empty() && membership.has_quorum(runs) {
         return Err(StartError::NotForced(format!(
             "a majority of the members runs ({} answered), so nothing is lost: start without \
              {setting}. If they are to be given up all the same, stop them first",
-            list(membership, |id| answered.contains(&id))
+            list(membership, |id| responders.contains(&id))
         )));
     }
     tracing::warn!(
@@ -104,10 +104,10 @@ pub async fn finish<R: Send + 'static>(
 fn record_done(data_dir: &Path) -> Result<(), StorageError> {
     let note = || {
         let files = OsFiles::new(data_dir)?;
-        files.create(DONE)?.sync()?;
+        files.create(MARKER)?.sync()?;
         files.sync_dir("")
     };
-    note().map_err(|error| failed("create", &data_dir.join(DONE), error))
+    note().map_err(|error| failed("create", &data_dir.join(MARKER), error))
 }
 
 /// The names and ids of the members for which `is_listed` is true.

@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 
 use raft_core::{Index, NodeId, SnapshotMeta};
 use raft_net::grpc::{
-    ClusterMembers, DialError, LostDataDirectory, Options, ask_about_lost_data_directory,
-    ask_members,
+    ClusterMembers, DialError, LostDataDirectory, Options, check_lost_data_directory, fetch_members,
 };
 use raft_net::{Identity, Peer, PeerAddress};
 use tokio::net::lookup_host;
@@ -38,12 +37,12 @@ pub async fn find_own_id(
     settings: &Settings,
     own: &InitialMember,
 ) -> Result<(Owner, ClusterMembers), StartError> {
-    let mut answers =
-        ask_initial_members(runtime, &settings.peer_options, &settings.initial_members, own);
+    let mut responses =
+        query_initial_members(runtime, &settings.peer_options, &settings.initial_members, own);
     let mut failures = Vec::new();
     let mut mismatch = None;
-    while let Some(answer) = answers.join_next().await {
-        match answer {
+    while let Some(response) = responses.join_next().await {
+        match response {
             Ok((Ok(reported), _)) => {
                 match find_own(runtime, &reported, &settings.initial_members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
@@ -71,22 +70,22 @@ pub async fn find_own_id(
 }
 
 /// Fetches the member list from all addresses of the other initial members, concurrently.
-pub fn ask_initial_members(
+fn query_initial_members(
     runtime: &Handle,
     options: &Options,
     initial_members: &[InitialMember],
     own: &InitialMember,
 ) -> JoinSet<(Result<ClusterMembers, DialError>, PeerAddress)> {
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     let others = initial_members.iter().filter(|initial_member| initial_member.name != own.name);
     for url in others.flat_map(|initial_member| &initial_member.peer_urls) {
         // All URLs are valid: the settings were checked.
         let Ok(address) = url.parse::<PeerAddress>() else { continue };
         let options = options.clone();
-        let asking = async move { (ask_members(&options, &address).await, address) };
-        answers.spawn_on(asking, runtime);
+        let request = async move { (fetch_members(&options, &address).await, address) };
+        responses.spawn_on(request, runtime);
     }
-    answers
+    responses
 }
 
 /// Finds this node among the members, which may know it by another host name. `given` are the
@@ -161,7 +160,7 @@ pub async fn check_bootstrap(
     runtime: &Handle,
     settings: &Settings,
     own: &InitialMember,
-    founding: &Owner,
+    owner: &Owner,
 ) -> Result<(), StartError> {
     if settings.joins {
         return Ok(());
@@ -185,7 +184,7 @@ pub async fn check_bootstrap(
     if settings.transport.is_some() {
         return Ok(());
     }
-    Bootstrap::new(settings, own.clone(), founding.clone()).check_no_running_cluster(runtime).await
+    Bootstrap::new(settings, own.clone(), owner.clone()).check_no_running_cluster(runtime).await
 }
 
 /// The cluster that this node bootstraps.
@@ -220,7 +219,7 @@ impl Bootstrap {
 
     async fn check_no_running_cluster(&self, runtime: &Handle) -> Result<(), StartError> {
         let Bootstrap { options, initial_members, own, owner, names } = self;
-        let mut responses = ask_initial_members(runtime, options, initial_members, own);
+        let mut responses = query_initial_members(runtime, options, initial_members, own);
         while let Some(response) = responses.join_next().await {
             if let Ok((Ok(reported), address)) = response
                 && let Some(first) = steps_before_joining(&reported, own, owner, names)
@@ -250,7 +249,7 @@ impl Bootstrap {
 fn steps_before_joining(
     reported: &ClusterMembers,
     own: &InitialMember,
-    founding: &Owner,
+    owner: &Owner,
     names: &SettingNames,
 ) -> Option<String> {
     if !reported.has_committed {
@@ -258,10 +257,10 @@ fn steps_before_joining(
     }
     let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
     match reported.members.iter().find(|member| is_own(&member.peer_urls)) {
-        Some(member) if (reported.cluster, member.id) == (founding.cluster, founding.node) => None,
+        Some(member) if (reported.cluster, member.id) == (owner.cluster, owner.node) => None,
         Some(_) => Some(String::new()),
         // This member was removed. [`check_unknown_to_peers`] reports that.
-        None if reported.cluster == founding.cluster => None,
+        None if reported.cluster == owner.cluster => None,
         None => Some(format!("add it ({}), then ", (names.add_member)(own))),
     }
 }
@@ -290,8 +289,8 @@ pub async fn is_dir_abandoned(
     // hold the vote of a new member that is still waiting for its first entries. So it is cleared
     // only if a peer knows that its member was removed.
     if joined.cluster == identity.cluster {
-        let answers = ask_peers(runtime, settings, identity, peers_of(&reported.members)).await;
-        if !answers.iter().any(|(_, directory)| directory.is_removed) {
+        let responses = query_peers(runtime, settings, identity, peers_of(&reported.members)).await;
+        if !responses.iter().any(|(_, directory)| directory.is_removed) {
             return false;
         }
     }
@@ -305,7 +304,7 @@ pub async fn is_dir_abandoned(
 }
 
 /// How long to wait for a peer's response about this node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
 /// rule 13) or knows that it was removed. Unreachable peers would reject it later.
@@ -319,7 +318,7 @@ pub async fn check_unknown_to_peers(
         return Ok(());
     }
     for (responder, LostDataDirectory { storage_id, is_removed, .. }) in
-        ask_peers(runtime, settings, identity, others).await
+        query_peers(runtime, settings, identity, others).await
     {
         if is_removed {
             let (member, responder) = (identity.node.0, responder.0);
@@ -330,7 +329,7 @@ pub async fn check_unknown_to_peers(
             });
         }
         if let Some(recorded) = storage_id {
-            return Err(StartError::WasThereBefore {
+            return Err(StartError::DataDirectoryLost {
                 member: identity.node,
                 recorded,
                 directory: settings.data_dir.display().to_string(),
@@ -343,47 +342,47 @@ pub async fn check_unknown_to_peers(
 
 /// Asks the other members whether this node had another data directory, and whether it was removed.
 /// Skips unreachable members.
-pub async fn ask_peers(
+pub async fn query_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
 ) -> Vec<(NodeId, LostDataDirectory)> {
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     for Peer { id, addresses, .. } in others.into_iter().filter(|peer| peer.id != identity.node) {
         let (identity, options) = (*identity, settings.peer_options.clone());
-        let asking = async move {
-            let answer = timeout(
-                ANSWER_TIMEOUT,
-                ask_about_lost_data_directory(&identity, &options, id, &addresses),
+        let request = async move {
+            let response = timeout(
+                RESPONSE_TIMEOUT,
+                check_lost_data_directory(&identity, &options, id, &addresses),
             )
             .await;
-            Some((id, answer.ok()?.ok()?))
+            Some((id, response.ok()?.ok()?))
         };
-        answers.spawn_on(asking, &runtime.handle());
+        responses.spawn_on(request, &runtime.handle());
     }
-    answers.join_all().await.into_iter().flatten().collect()
+    responses.join_all().await.into_iter().flatten().collect()
 }
 
 /// How long DNS lookups are retried. Some host names resolve only after their machine has started.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The backoff between DNS lookups.
-const LOOKUP_RETRY: Duration = Duration::from_secs(1);
+const LOOKUP_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The resolved addresses of peer URLs. Operators may refer to a member by host name in one place
 /// and by address in another. As in etcd, both are correct if they resolve to the same address.
 #[derive(Debug, Default)]
-pub struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
+struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl ResolvedUrls {
     /// Resolves the hosts of URLs. An unknown host has no address.
-    pub async fn look_up(runtime: &Handle, urls: Vec<String>) -> ResolvedUrls {
+    async fn look_up(runtime: &Handle, urls: Vec<String>) -> ResolvedUrls {
         // The caller may run on another runtime.
         runtime.spawn(look_up(urls)).await.unwrap_or_default()
     }
 
     /// Whether two lists of URLs resolve to the same addresses.
-    pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
+    fn are_same(&self, one: &[String], other: &[String]) -> bool {
         let covers = |urls: &[String], others: &[String]| {
             others.iter().all(|other| urls.iter().any(|url| self.is_same(url, other)))
         };
@@ -412,7 +411,7 @@ async fn look_up(urls: Vec<String>) -> ResolvedUrls {
             if began.elapsed() >= LOOKUP_TIMEOUT {
                 break BTreeSet::new();
             }
-            tokio::time::sleep(LOOKUP_RETRY).await;
+            tokio::time::sleep(LOOKUP_BACKOFF).await;
         };
         resolved.0.insert(url, addresses);
     }
@@ -468,27 +467,27 @@ mod tests {
     #[test]
     fn an_initial_member_detects_a_running_cluster() {
         let (own, names) = (initial_member("a", "http://a:1"), &SettingNames::BUILDER_METHODS);
-        let founding = |node, cluster| Owner {
+        let owner = |node, cluster| Owner {
             node: NodeId(node),
             cluster,
             bootstrap: SnapshotMeta::default(),
         };
         let (with_own, without_own) =
             (reported(&["http://b:1", "http://a:1"]), reported(&["http://b:1"]));
-        for (reported, founding, steps) in [
-            (&with_own, founding(2, 77), None),
+        for (reported, expected, steps) in [
+            (&with_own, owner(2, 77), None),
             // This node was added at the address of an initial member that was removed.
-            (&with_own, founding(5, 77), Some("")),
-            (&with_own, founding(5, 78), Some("")),
-            (&without_own, founding(5, 77), None),
-            (&without_own, founding(5, 78), Some("`add_member` with http://a:1")),
+            (&with_own, owner(5, 77), Some("")),
+            (&with_own, owner(5, 78), Some("")),
+            (&without_own, owner(5, 77), None),
+            (&without_own, owner(5, 78), Some("`add_member` with http://a:1")),
         ] {
-            let found = steps_before_joining(reported, &own, &founding, names);
-            assert_eq!(found.is_some(), steps.is_some(), "{founding:?}");
+            let found = steps_before_joining(reported, &own, &expected, names);
+            assert_eq!(found.is_some(), steps.is_some(), "{expected:?}");
             assert!(found.unwrap_or_default().contains(steps.unwrap_or_default()));
         }
         let not_running = ClusterMembers { has_committed: false, ..without_own };
-        assert_eq!(steps_before_joining(&not_running, &own, &founding(5, 78), names), None);
+        assert_eq!(steps_before_joining(&not_running, &own, &owner(5, 78), names), None);
     }
 
     fn urls(texts: &[&str]) -> Vec<String> {

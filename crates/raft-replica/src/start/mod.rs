@@ -17,6 +17,8 @@ use std::io;
 use std::sync::Arc;
 
 use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta};
+use raft_driver::recovery::{Stores, install_newest_snapshot};
+use raft_driver::{DriverConfig, Found};
 use raft_net::grpc::{ApplicationService, GrpcTransport};
 use raft_net::listener::Encryption;
 use raft_net::socket::{BoundSocket, ListenAddress};
@@ -34,8 +36,6 @@ use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserve
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{LogLocation, Settings};
-use raft_driver::recovery::{Stores, install_newest_snapshot};
-use raft_driver::{DriverConfig, Found};
 
 /// The log retained for members that are catching up is capped at the disk size divided by this
 /// number.
@@ -325,14 +325,14 @@ impl<R: Send + 'static> Started<R> {
 /// The node and cluster that own the data directory. For a new directory they are computed from the
 /// settings.
 fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
-    let founding = settings.bootstrap_owner()?;
+    let initial = settings.bootstrap_owner()?;
     let found = match settings.log {
         LogLocation::Directory => directory::identify(&settings.data_dir)?,
         LogLocation::Memory | LogLocation::Custom(_) => None,
     };
     Ok(match found {
-        Some(found) => Owner { node: found.node, cluster: found.cluster, ..founding },
-        None => founding,
+        Some(found) => Owner { node: found.node, cluster: found.cluster, ..initial },
+        None => initial,
     })
 }
 
@@ -438,7 +438,7 @@ struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
 
 impl PeerSockets {
     /// Binds the sockets. There are none with a custom transport.
-    pub fn bind(settings: &Settings) -> Result<PeerSockets, StartError> {
+    fn bind(settings: &Settings) -> Result<PeerSockets, StartError> {
         if settings.transport.is_some() {
             return Ok(PeerSockets(Vec::new()));
         }
@@ -459,12 +459,12 @@ impl PeerSockets {
     }
 
     /// Whether there are no sockets.
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Listens and serves the connections of peers.
-    pub fn serve<R: Send + 'static>(
+    fn serve<R: Send + 'static>(
         self,
         transport: &GrpcTransport,
         tls: Option<&Tls>,

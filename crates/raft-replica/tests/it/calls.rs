@@ -14,7 +14,7 @@ const MAX_CALLS: u64 = 4;
 const ROUNDS: u64 = 1_000;
 
 #[tokio::test]
-async fn calls_above_the_limit_are_rejected_until_others_are_answered() {
+async fn calls_above_the_limit_are_rejected_until_others_complete() {
     let mut node = TestNode::new();
     node.config.limits.admitted_requests = MAX_CALLS;
     let (replica, handle) = node.start_as_leader().await;
@@ -64,7 +64,7 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
 }
 
 #[tokio::test]
-async fn without_a_leader_every_call_is_answered_by_its_deadline() {
+async fn without_a_leader_every_call_completes_by_its_deadline() {
     let mut node = TestNode::with_voters(3);
     let replica = node.start();
     let handle = replica.handle();

@@ -16,13 +16,13 @@ const CLIENTS: usize = 8;
 const ACKNOWLEDGED: usize = 200;
 
 /// The results of one client: its acknowledged writes, and the write that failed.
-struct ClientAnswers {
+struct ClientResults {
     acknowledged: Vec<String>,
     failed: (String, CallError),
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_answers_are_right_when_a_replica_stops_under_load() {
+async fn all_responses_are_correct_when_a_replica_stops_under_load() {
     for threads in thread_layouts() {
         let mut node = TestNode::new();
         node.threads = threads.clone();
@@ -39,9 +39,9 @@ async fn all_answers_are_right_when_a_replica_stops_under_load() {
             until("enough is written", || count.load(Ordering::SeqCst) >= ACKNOWLEDGED).await;
             let ending = in_time("it stops", replica.stop()).await;
             assert!(matches!(ending, Ending::Stopped), "{threads:?}: {ending}");
-            let mut answers = Vec::new();
+            let mut results = Vec::new();
             for client in clients {
-                answers.push(
+                results.push(
                     in_time("a client has its answer", client)
                         .await
                         .expect("the client does not panic"),
@@ -49,7 +49,7 @@ async fn all_answers_are_right_when_a_replica_stops_under_load() {
             }
             drop((replica, handle));
             node.restart();
-            check(&mut node, &answers).await;
+            check(&mut node, &results).await;
         }
     }
 }
@@ -59,7 +59,7 @@ async fn write_until_error(
     name: &str,
     handle: &ReplicaHandle<Reply>,
     count: &AtomicUsize,
-) -> ClientAnswers {
+) -> ClientResults {
     let mut acknowledged = Vec::new();
     loop {
         let text = format!("{name}-{}", acknowledged.len());
@@ -69,18 +69,18 @@ async fn write_until_error(
                 acknowledged.push(text);
                 count.fetch_add(1, Ordering::SeqCst);
             }
-            Err(error) => return ClientAnswers { acknowledged, failed: (text, error) },
+            Err(error) => return ClientResults { acknowledged, failed: (text, error) },
         }
     }
 }
 
 /// Restarts the replica and compares its state with the clients' results.
-async fn check(node: &mut TestNode, answers: &[ClientAnswers]) {
+async fn check(node: &mut TestNode, results: &[ClientResults]) {
     let (replica, handle) = node.start_as_leader().await;
     in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");
     let texts = node.texts();
     let times = |text: &String| texts.iter().filter(|found| *found == text).count();
-    for ClientAnswers { acknowledged, failed: (text, error) } in answers {
+    for ClientResults { acknowledged, failed: (text, error) } in results {
         for text in acknowledged {
             assert_eq!(times(text), 1, "{text} was acknowledged");
         }
@@ -111,7 +111,7 @@ async fn the_applied_state_is_durable_after_a_stop() {
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_a_hanging_disk_and_answers_all_clients() {
+async fn a_stop_waits_for_a_hung_disk_and_responds_to_all_clients() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
     let texts = ["first", "second"].map(str::to_owned);
@@ -130,7 +130,7 @@ async fn a_stop_waits_for_a_hanging_disk_and_answers_all_clients() {
 }
 
 #[tokio::test]
-async fn a_dropped_replica_ends_and_answers_its_clients() {
+async fn a_dropped_replica_ends_and_responds_to_its_clients() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
     let writes = write_while_log_hangs(&node, &handle, ["waits".to_owned()]).await;

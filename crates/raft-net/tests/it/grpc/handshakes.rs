@@ -2,7 +2,7 @@
 
 use proto::balsa::raft::v1 as wire;
 use raft_core::NodeId;
-use raft_net::grpc::{DialError, LostDataDirectory, Options, ask_about_lost_data_directory};
+use raft_net::grpc::{DialError, LostDataDirectory, Options, check_lost_data_directory};
 use raft_net::{HandshakeError, Identity, PROTOCOL_VERSION, Peer, Transport, TransportEvent};
 use tokio::runtime::Runtime;
 
@@ -102,7 +102,7 @@ fn a_member_reports_the_lost_data_directory_of_another_one() {
     let runtime = Runtime::new().expect("a runtime can be built");
     let options = Options::default();
     let ask = |new_member: Identity, peer| {
-        runtime.block_on(ask_about_lost_data_directory(
+        runtime.block_on(check_lost_data_directory(
             &new_member,
             &options,
             peer,
@@ -128,6 +128,6 @@ fn a_member_reports_the_lost_data_directory_of_another_one() {
     one.kill();
     until("the port is free", || std::net::TcpListener::bind(address).is_ok());
     let addresses = [address.into()];
-    let unanswered = ask_about_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
-    assert_eq!(runtime.block_on(unanswered), Err(DialError::ConnectionRefused));
+    let refused = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
+    assert_eq!(runtime.block_on(refused), Err(DialError::ConnectionRefused));
 }

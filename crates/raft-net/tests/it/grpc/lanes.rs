@@ -91,7 +91,7 @@ fn a_removed_member_is_disconnected_after_some_time_without_frames() {
 }
 
 #[test]
-fn forwarded_writes_and_their_answers_arrive() {
+fn forwarded_writes_and_their_responses_arrive() {
     use raft_core::{Incarnation, Position, RequestId, Term};
     use raft_net::ForwardOutcome;
     let (one, two) = pair(&Options::default());

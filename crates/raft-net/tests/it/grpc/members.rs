@@ -8,8 +8,8 @@ use prost::Message as _;
 use raft_core::NodeId;
 use raft_net::grpc::{
     ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, ChangeCall,
-    ClusterMembers, LostDataDirectory, Options, ask_about_lost_data_directory, ask_change,
-    ask_members, dial_and_call,
+    ClusterMembers, LostDataDirectory, Options, check_lost_data_directory, dial_and_call,
+    fetch_members, request_change,
 };
 use raft_net::{
     ChangeFailure, ChangeFuture, ChangeRejection, Changed, HandshakeError, MemberChange,
@@ -176,18 +176,19 @@ fn call(change: MemberChange) -> ChangeCall {
 }
 
 #[test]
-fn requests_about_members_are_answered() {
+fn membership_requests_are_served() {
     let runtime = Runtime::new().expect("a runtime can be built");
     let service = Arc::new(TestMembers::default());
     let one = start_with(&service);
     let (options, address) = (Options::default(), one.address.into());
-    let answer = runtime.block_on(ask_members(&options, &address));
+    let response = runtime.block_on(fetch_members(&options, &address));
     let members = vec![member()];
     let expected =
         ClusterMembers { cluster: CLUSTER, responder: NodeId(1), has_committed: true, members };
-    assert_eq!(answer, Ok(expected));
+    assert_eq!(response, Ok(expected));
 
-    let ask = |call| runtime.block_on(ask_change(&options, std::slice::from_ref(&address), call));
+    let ask =
+        |call| runtime.block_on(request_change(&options, std::slice::from_ref(&address), call));
     let remove = MemberChange::Remove(NodeId(9));
     let done = Ok(Changed { member: NodeId(9), members: vec![member()] });
     assert_eq!(ask(call(remove.clone())), done);
@@ -200,7 +201,7 @@ fn requests_about_members_are_answered() {
 
     // No node listens there, so the change was certainly not made.
     let unused = [listen().local_addr().expect("it was bound").into()];
-    let unsent = ask_change(&options, &unused, call(MemberChange::Promote(NodeId(9))));
+    let unsent = request_change(&options, &unused, call(MemberChange::Promote(NodeId(9))));
     assert_eq!(runtime.block_on(unsent), Err(ChangeFailure::NotMade));
 }
 
@@ -212,11 +213,11 @@ fn a_removed_member_is_rejected_and_learns_that_it_was_removed() {
 
     let options = Options::default();
     let addresses = [one.address.into()];
-    let answer = ask_about_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
+    let response = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
     let runtime = Runtime::new().expect("a runtime can be built");
-    let answer = runtime.block_on(answer).expect("it answers");
+    let response = runtime.block_on(response).expect("it answers");
     let incarnation = one.identity.incarnation;
-    assert_eq!(answer, LostDataDirectory { incarnation, storage_id: None, is_removed: true });
+    assert_eq!(response, LostDataDirectory { incarnation, storage_id: None, is_removed: true });
 }
 
 /// No node is rejected before the members are known.
@@ -233,7 +234,7 @@ fn early_connections_wait_until_the_members_are_known() {
 /// A joining node has no membership, so it knows no other node. One that was down for a long time
 /// knows old addresses. Both must respond to the nodes that connect to them.
 #[test]
-fn answers_go_to_the_address_that_the_connecting_node_names() {
+fn responses_go_to_the_address_that_the_connecting_node_reports() {
     let (one, two) = (start(1), start(2));
     one.transport.set_peers(vec![one.as_peer(), two.as_peer()]);
     one.send(&two, heartbeat(1));
