@@ -107,11 +107,12 @@ impl fmt::Display for ChecksumError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ChecksumError::TooShort { bytes } => {
-                write!(f, "a message was cut on its way: {bytes} bytes of it are left")
+                write!(f, "a message was truncated in transit: {bytes} bytes of it are left")
             }
             ChecksumError::WrongChecksum { expected, found } => write!(
                 f,
-                "a message was damaged on its way: its checksum is {found:08x}, not {expected:08x}"
+                "a message was damaged in transit: its checksum is {found:08x}, not \
+                 {expected:08x}"
             ),
         }
     }
@@ -171,7 +172,8 @@ mod tests {
 
     #[test]
     fn a_message_without_a_whole_checksum_is_rejected() {
-        let rejected = StreamChecksum::default().open(&[1, 2, 3]).expect_err("it is too short");
+        let rejected =
+            StreamChecksum::default().open(&[1, 2, 3]).expect_err("the message is too short");
         assert_eq!(rejected, ChecksumError::TooShort { bytes: 3 });
         assert!(rejected.to_string().contains("3 bytes"), "{rejected}");
     }

@@ -1,10 +1,10 @@
 //! The calls between the members of the store, and their encoding.
 //!
-//! | Method | From, to | Purpose |
+//! | Method | Sent to | Purpose |
 //! |---|---|---|
-//! | `Leases` | any member, the leader | only the leader tracks deadlines, so others forward renewals in batches |
-//! | `Hash` | any member, all others | detects corruption |
-//! | `Status` | any member, all others | lets a monitor see the whole cluster through one member |
+//! | `Leases` | the leader | forwards renewals in batches, since only the leader tracks deadlines |
+//! | `Hash` | all other members | detects corruption |
+//! | `Status` | all other members | lets a monitor see the whole cluster through one member |
 //!
 //! They travel over the peer port as [application calls](ApplicationCall), which the transport does
 //! not interpret. `peer_service.rs` serves them.
@@ -100,8 +100,8 @@ pub struct DataHash {
     pub compact_revision: i64,
 }
 
-/// Sends a batch of lease requests to the leader. The replies are in the order of the requests. They
-/// are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
+/// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
+/// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
 pub async fn forward_leases(
     transport: &GrpcTransport,
     leader: NodeId,

@@ -18,8 +18,8 @@ pub enum Error {
     TooLarge,
     /// The deletion or transaction was executed, but its response exceeds the size limit.
     #[error(
-        "the write is done, in revision {revision}, but what it reads is too large for an answer: \
-         read it by itself"
+        "the write is done, in revision {revision}, but what it reads is too large for a \
+         response: read it separately"
     )]
     ResponseTooLarge {
         /// The revision of the store after the write.
@@ -64,7 +64,7 @@ pub enum Error {
     #[error("etcdserver: request timed out, leader transfer took too long")]
     TransferTimedOut,
     /// Defragmentation needs temporary disk space, and there is too little.
-    #[error("the disk has too little free space for a merge; free some space first")]
+    #[error("the disk has too little free space for defragmentation; free some space first")]
     NoSpaceToReclaim,
     /// Not all members know this kind of request yet. Nothing was done.
     #[error(

@@ -12,8 +12,8 @@
 //! | `space` | the disk reserve, and the limiter that rejects puts before the disk is full |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes and status |
 //!
-//! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local to
-//! a member: clocks, threads, retries and limits.
+//! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local
+//! to a member: clocks, threads, retries and limits.
 
 mod background;
 mod calls;

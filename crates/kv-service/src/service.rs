@@ -39,8 +39,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Starts the store. `machine` must have been opened on `store`. Without a `disk`, the free space
-    /// is not monitored.
+    /// Starts the store. `machine` must have been opened on `store`. Without a `disk`, the free
+    /// space is not monitored.
     ///
     /// # Errors
     ///

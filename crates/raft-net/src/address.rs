@@ -20,7 +20,7 @@ pub(crate) enum Address {
 
 /// An invalid address, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no peer address: {why}")]
+#[error("{text:?} is not a valid peer address: {why}")]
 pub struct InvalidAddress {
     /// The text.
     pub text: String,
@@ -60,7 +60,7 @@ impl FromStr for PeerAddress {
             _ => return Err(invalid("the scheme must be http, https, unix or unixs")),
         };
         let (host, port) = rest.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
-        let port = port.parse().map_err(|_| invalid("the port is no number up to 65535"))?;
+        let port = port.parse().map_err(|_| invalid("the port is not a number up to 65535"))?;
         check_host(host).map_err(invalid)?;
         Ok(PeerAddress { address: Address::Tcp { host: host.to_owned(), port }, is_tls })
     }
@@ -71,7 +71,7 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if let Some(address) = in_brackets {
         return match address.parse::<std::net::Ipv6Addr>() {
             Ok(_) => Ok(()),
-            Err(_) => Err("between the brackets is no IPv6 address"),
+            Err(_) => Err("the brackets contain no IPv6 address"),
         };
     }
     if host.is_empty() {
@@ -132,14 +132,14 @@ mod tests {
         for (text, why) in [
             ("ftp://a:1", "scheme"),
             ("a", "port is missing"),
-            ("a:x", "no number"),
-            ("a:70000", "no number"),
+            ("a:x", "not a number"),
+            ("a:70000", "not a number"),
             ("unix://", "path is missing"),
             (":1", "host is missing"),
             ("::1:2380", "brackets"),
             ("[x]:2380", "no IPv6"),
             ("a/b:1", "only letters"),
-            ("http://a:1/path", "no number"),
+            ("http://a:1/path", "not a number"),
         ] {
             let error = text.parse::<PeerAddress>().expect_err(text);
             assert!(error.to_string().contains(why), "{error}");

@@ -105,8 +105,8 @@ pub enum ForwardRejection {
 }
 
 impl ForwardRejection {
-    /// Converts the reason for which a proposal was rejected. `None` if proposals are never rejected
-    /// for this reason.
+    /// Converts the reason for which a proposal was rejected. `None` if proposals are never
+    /// rejected for this reason.
     pub fn of_proposal(rejection: Rejection) -> Option<ForwardRejection> {
         match rejection {
             Rejection::NotLeader => Some(ForwardRejection::NotLeader),

@@ -83,8 +83,8 @@ pub enum HandshakeError {
     },
     /// Another member has this address.
     #[error(
-        "members {expected:x} and {found:x} are confused with each other: \
-         look for a wrong or exchanged peer address"
+        "members {expected:x} and {found:x} are confused with each other: look for a wrong or \
+         swapped peer address"
     )]
     Receiver {
         /// The member that was reached, or that this node looked for.
@@ -92,11 +92,11 @@ pub enum HandshakeError {
         /// The member that the other side looked for, or that it is.
         found: u64,
     },
-    /// The member has another data directory than before. Its votes and entries are lost, so it must
-    /// not take part (docs/rules.md, rule 13).
+    /// The member has another data directory than before. Its votes and entries are lost, so it
+    /// must not take part (docs/rules.md, rule 13).
     #[error(
         "the member has the data directory {found:016x}, but {expected:016x} is recorded for it: \
-         its old directory must come back, or the member be removed and added anew"
+         restore its old directory, or remove the member and add it again"
     )]
     Storage {
         /// The recorded storage id.
@@ -106,8 +106,8 @@ pub enum HandshakeError {
     },
     /// The removal of the member is committed. Its id is never used again.
     #[error(
-        "member {member:x} was removed from the cluster for good: stop it, and add it anew, \
-         with an empty directory, if it is to come back"
+        "member {member:x} was removed from the cluster permanently: stop it; to rejoin, add it \
+         again with an empty data directory"
     )]
     Removed {
         /// The member.

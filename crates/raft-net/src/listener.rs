@@ -228,7 +228,7 @@ async fn handshake(
     let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(connection)) => return connection,
         Ok(Err(error)) => error,
-        Err(_) => io::Error::other("the handshake did not end in time"),
+        Err(_) => io::Error::other("the handshake timed out"),
     };
     tls.count_rejected();
     limit.log_rejection(from, &error);
@@ -327,7 +327,7 @@ impl ConnectionLimit {
 
     fn log_failure(&self, error: &io::Error) {
         if let Some(times) = self.failed.count(Instant::now()) {
-            tracing::warn!(%error, times, "connection of a {} not accepted", self.remote);
+            tracing::warn!(%error, times, "failed to accept a {} connection", self.remote);
         }
     }
 }
@@ -403,29 +403,30 @@ mod tests {
     #[tokio::test]
     async fn a_connection_beyond_the_limit_waits_until_another_ends() {
         let listener = net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("get the local address");
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let limit = Arc::new(ConnectionLimit::new("client", 1));
         let (begun, mut connections) = mpsc::unbounded_channel();
         // Each connection stays open until the test ends it.
         let handler = move |stream: Connection| async move {
             let (end, ended) = oneshot::channel::<()>();
-            begun.send(end).expect("the test waits for it");
+            begun.send(end).expect("the test is receiving");
             let _ = ended.await;
             drop(stream);
         };
         Listener::from(listener)
             .serve(&Handle::current(), &tasks, &stop, &limit, handler)
             .expect("the socket can be used");
-        let clients = [0; 2].map(|_| net::TcpStream::connect(address).expect("it listens"));
+        let clients =
+            [0; 2].map(|_| net::TcpStream::connect(address).expect("the socket is listening"));
 
-        let first = connections.recv().await.expect("it is accepted");
+        let first = connections.recv().await.expect("accept the connection");
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
         assert!(connections.try_recv().is_err(), "the limit is one connection");
         drop(first);
-        let second = connections.recv().await.expect("it is accepted");
+        let second = connections.recv().await.expect("accept the connection");
 
         stop.cancel();
         drop((second, clients));
@@ -451,7 +452,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_path_is_free_again_when_no_process_listens_there() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a directory");
         let path = directory.path().join("a.sock");
         let address = ListenAddress::Unix(path.clone());
         let listener = listen(&address).expect("the path is free");
@@ -466,30 +467,30 @@ mod tests {
         assert!(path.exists());
         drop(listen(&address).expect("no process listens there"));
 
-        fs::write(&path, "no socket").expect("a file");
+        fs::write(&path, "no socket").expect("write a file");
         assert!(listen(&address).is_err());
         assert!(path.exists(), "a file that is no socket is kept");
     }
 
     #[tokio::test]
     async fn a_bound_path_is_taken_before_the_socket_listens() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a directory");
         let path = directory.path().join("a.sock");
         let address = ListenAddress::Unix(path.clone());
         let socket = address.bind().expect("the path is free");
         let taken = address.bind().expect_err("the path is bound");
         assert_eq!(taken.kind(), ErrorKind::AddrInUse);
-        let _listener = socket.listen(1).expect("it listens");
+        let _listener = socket.listen(1).expect("the socket is listening");
         unix::UnixStream::connect(path).expect("the socket accepts connections");
     }
 
     #[tokio::test]
     async fn port_0_binds_any_free_port() {
         let address = ListenAddress::Tcp(([127, 0, 0, 1], 0).into());
-        let socket = address.bind().expect("one is free");
+        let socket = address.bind().expect("bind a free port");
         let found = socket.address().expect("the address is known");
         assert_ne!(found, address);
-        let listener = socket.listen(1).expect("it listens");
+        let listener = socket.listen(1).expect("the socket is listening");
         assert_eq!(listener.address().expect("the address is known"), found);
     }
 }

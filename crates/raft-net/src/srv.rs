@@ -84,7 +84,7 @@ async fn look_up(
         Ok(Ok(found)) => Ok(urls(found.answers(), scheme)),
         Ok(Err(error)) if error.is_no_records_found() => Ok(Vec::new()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {LOOKUP_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {LOOKUP_TIMEOUT:?}")),
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn records_become_urls_in_the_order_of_their_priority() {
         let records = [(2, "a.x."), (1, "B.x."), (0, "."), (3, "b.x.")].map(|(priority, host)| {
-            let srv = SRV::new(priority, 0, 7, Name::from_ascii(host).expect("a name"));
+            let srv = SRV::new(priority, 0, 7, Name::from_ascii(host).expect("parse the name"));
             Record::from_rdata(Name::root(), 0, RData::SRV(srv))
         });
         assert_eq!(urls(&records, "http"), ["http://b.x:7", "http://a.x:7"]);

@@ -40,8 +40,8 @@ pub struct Peer {
     pub name: String,
     /// Its addresses, tried in this order.
     pub addresses: Vec<PeerAddress>,
-    /// The id of its data directory, if the membership has it. A process with another data directory is
-    /// rejected.
+    /// The id of its data directory, if the membership has it. A process with another data
+    /// directory is rejected.
     pub storage_id: Option<u64>,
 }
 

@@ -51,7 +51,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
     if exists(&data_dir.join(RESTORING))? {
         let why = "a restore into it has not finished: run the restore again, or delete the \
-                   directory to begin with an empty store";
+                   directory to start with an empty state";
         return Err(rejected(data_dir, why));
     }
     if exists(&data_dir.join(CLEARING))? {
@@ -79,7 +79,7 @@ impl Restore<'_> {
         let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
         files(data_dir)?;
         let lock = fs::File::open(data_dir).map_err(failed)?;
-        lock.try_lock().map_err(|_| rejected(data_dir, "another restore uses it"))?;
+        lock.try_lock().map_err(|_| rejected(data_dir, "another restore is using it"))?;
         let marker = data_dir.join(RESTORING);
         if exists(&marker)? {
             empty(&marker).map_err(failed)?;
@@ -358,38 +358,42 @@ mod tests {
 
     fn begin_log(data_dir: &Path) {
         let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
-        open_log(data_dir, &owner, 1).expect("a log");
-        assert!(identify(data_dir).expect("it can be read").is_some());
+        open_log(data_dir, &owner, 1).expect("open the log");
+        assert!(identify(data_dir).expect("identify the directory").is_some());
     }
 
     #[test]
     fn a_cleared_directory_is_new_and_keeps_links_and_mounts() {
         let (home, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data_dir = home.path();
-        symlink(disk.path(), data_dir.join(LOG)).expect("a link");
-        fs::create_dir(disk.path().join("lost+found")).expect("a directory");
-        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("a directory");
+        symlink(disk.path(), data_dir.join(LOG)).expect("create a symlink");
+        fs::create_dir(disk.path().join("lost+found")).expect("create a directory");
+        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("create a directory");
         begin_log(data_dir);
-        clear(data_dir).expect("it is cleared");
-        assert!(identify(data_dir).expect("it can be read").is_none());
-        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("a directory").count(), 0);
-        assert_eq!(fs::read_dir(disk.path()).expect("a directory").count(), 1, "lost+found stays");
+        clear(data_dir).expect("clear the directory");
+        assert!(identify(data_dir).expect("identify the directory").is_none());
+        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("list the directory").count(), 0);
+        assert_eq!(
+            fs::read_dir(disk.path()).expect("list the directory").count(),
+            1,
+            "lost+found stays"
+        );
         begin_log(data_dir);
         assert!(disk.path().join("identity").exists());
     }
 
     #[test]
     fn a_start_completes_an_interrupted_clearing() {
-        let home = tempfile::tempdir().expect("a directory");
+        let home = tempfile::tempdir().expect("create a directory");
         begin_log(home.path());
-        fs::write(home.path().join(CLEARING), "").expect("a file");
-        for file in fs::read_dir(home.path().join(LOG)).expect("a directory") {
-            let path = file.expect("it can be listed").path();
+        fs::write(home.path().join(CLEARING), "").expect("write a file");
+        for file in fs::read_dir(home.path().join(LOG)).expect("list the directory") {
+            let path = file.expect("list the directory").path();
             if !path.ends_with("identity") {
                 fs::remove_file(path).expect("the file is deleted");
             }
         }
-        assert!(identify(home.path()).expect("it can be read").is_none());
+        assert!(identify(home.path()).expect("identify the directory").is_none());
         assert!(!home.path().join(CLEARING).exists());
         begin_log(home.path());
     }

@@ -34,9 +34,9 @@ pub enum StartError {
     /// This member has run before with another data directory, which holds its votes and
     /// acknowledged entries (docs/rules.md, rule 13).
     #[error(
-        "member {member:x} was in the cluster before with the data directory {recorded:016x}, and \
-         {directory} is empty: bring the old directory back, or remove the member and add it anew \
-         (reported by member {responder:x})"
+        "member {member:x} was in the cluster before with the data directory {recorded:016x}, \
+         and {directory} is empty: restore the old directory, or remove the member and add it \
+         again (reported by member {responder:x})"
     )]
     DataDirectoryLost {
         /// This member.
@@ -56,8 +56,8 @@ pub enum StartError {
     NotForced(String),
     /// This member was removed from the cluster.
     #[error(
-        "member {member:x} was removed from the cluster for good (reported by member \
-         {responder:x}): to come back it must be added anew, and join with {join_existing}"
+        "member {member:x} was removed from the cluster permanently (reported by member \
+         {responder:x}): to rejoin, add it again and start it with {join_existing}"
     )]
     Removed {
         /// This member's id.

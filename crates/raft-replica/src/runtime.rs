@@ -40,7 +40,7 @@ impl OwnedRuntime {
                 runtime.shutdown_timeout(END_TIMEOUT);
                 if began.elapsed() >= END_TIMEOUT {
                     tracing::warn!(
-                        "a thread is still at the disk after {END_TIMEOUT:?}; left behind"
+                        "abandoning a thread that is still blocked after {END_TIMEOUT:?}"
                     );
                 }
             }
@@ -49,7 +49,7 @@ impl OwnedRuntime {
         match thread::Builder::new().name("balsa-retire".to_owned()).spawn(wait) {
             // The thread sends nothing; the channel closes when it ends.
             Ok(_) => drop(ended.await),
-            Err(error) => tracing::warn!(%error, "no thread to wait for the others' end"),
+            Err(error) => tracing::warn!(%error, "cannot spawn a thread to wait for the runtime"),
         }
     }
 }
@@ -93,7 +93,7 @@ impl NodeRuntime {
             .max_blocking_threads(READ_THREADS)
             .build();
         let own = |runtime: io::Result<Runtime>| {
-            let failed = |error| StartError::System { what: "threads cannot be started", error };
+            let failed = |error| StartError::System { what: "cannot start threads", error };
             runtime.map(OwnedRuntime::new).map_err(failed)
         };
         Ok(NodeRuntime { net: own(net)?, read_threads: own(read_threads)? })

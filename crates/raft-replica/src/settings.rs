@@ -187,8 +187,7 @@ impl Settings {
         let is_new = self.is_new()?;
         if is_new && self.forces_new_cluster {
             return Err(StartError::NotForced(format!(
-                "{} makes a cluster of what a member has, and {} is empty: name the data directory \
-                 of a member",
+                "{} needs a member's data, but {} is empty: use the data directory of a member",
                 self.names.force_new_cluster,
                 self.data_dir.display()
             )));
@@ -228,7 +227,7 @@ impl Settings {
             if texts.clone().any(|text| text.contains(char::is_control)) {
                 let name = &initial_member.name;
                 return Err(StartError::Config(format!(
-                    "member {name:?}: name and URLs must not hold control characters"
+                    "member {name:?}: name and URLs must not contain control characters"
                 )));
             }
             if initial_member.peer_urls.is_empty() {
@@ -248,7 +247,7 @@ impl Settings {
                 self.name
             ))),
             (Some(_), Some(_)) => Err(StartError::Config(format!(
-                "{:?} is twice among the members of the initial cluster",
+                "{:?} appears twice among the members of the initial cluster",
                 self.name
             ))),
         }

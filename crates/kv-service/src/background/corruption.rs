@@ -77,7 +77,7 @@ async fn check_regularly(client: Client, interval: Duration, is_for_compactions:
         }
         match compare(&client).await {
             Ok(()) => checked = compacted,
-            Err(error) => tracing::warn!(%error, "the data of the members are not compared"),
+            Err(error) => tracing::warn!(%error, "corruption check failed"),
         }
     }
 }
@@ -216,11 +216,11 @@ async fn hashes(member: NodeId, own: HashKv, mut others: Responses) -> Hashes {
     while let Some(Ok((member, response))) = others.join_next().await {
         let hash = match response {
             Ok(found) if found.compact_revision == own.compact_revision => Ok(found.hash),
-            Ok(_) => Err("its last compaction is another one".to_owned()),
+            Ok(_) => Err("its compact revision differs".to_owned()),
             Err(error) => Err(error.to_string()),
         };
         if let Err(why) = &hash {
-            tracing::info!(member = format!("{member:x}"), why, "a member is not compared");
+            tracing::info!(member = format!("{member:x}"), why, "corruption check skips member");
         }
         hashes.insert(member, hash.ok());
     }

@@ -52,7 +52,7 @@ pub async fn compact_automatically(client: Client, setting: AutoCompaction) {
                     tracing::info!(revision, "history compacted automatically");
                 }
                 Err(error) => {
-                    tracing::warn!(revision, %error, "history not compacted, tried again soon");
+                    tracing::warn!(revision, %error, "automatic compaction failed, will retry");
                 }
             }
         }

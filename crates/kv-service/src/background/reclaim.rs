@@ -39,7 +39,7 @@ impl AutoDefragmentation {
     pub async fn begin_if_due(&mut self, client: &Client) {
         if let Some(task) = self.running.take_if(|task| task.is_finished()) {
             match task.await {
-                Ok(Err(error)) => tracing::warn!(%error, "space not given back"),
+                Ok(Err(error)) => tracing::warn!(%error, "defragmentation failed"),
                 // Open views may have pinned some space, or the runtime is shutting down.
                 Ok(Ok(())) | Err(_) => self.backoff.slow_down(),
             }

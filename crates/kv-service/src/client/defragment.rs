@@ -40,7 +40,7 @@ impl Client {
 
     fn defragment_blocking(&self) -> Result<(), Error> {
         let inner = &self.inner;
-        let before = inner.store.size_bytes();
+        let before_bytes = inner.store.size_bytes();
         let mut free_before = self.free_for_compactions();
         // Whether this many bytes are free. The store asks before it writes the next part.
         let mut has_room = |bytes| {
@@ -56,8 +56,8 @@ impl Client {
         self.renew_snapshot();
         // Check the disk, so that puts are accepted again before this returns.
         self.free_for_compactions();
-        let after = inner.store.size_bytes();
-        tracing::info!(before_bytes = before, after_bytes = after, done, "space given back");
+        let after_bytes = inner.store.size_bytes();
+        tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
         match done {
             true => Ok(()),
             false if inner.replica.has_ended() => Err(Error::Stopped),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   follower                               leader
-//!   renew_lease ─▶ queue ═ many at once ═▶ round of heartbeats ─▶ LeaseKeeper ─▶ back
+//!   renew_lease ─▶ queue ═══ batches ════▶ round of heartbeats ─▶ LeaseKeeper ─▶ back
 //!                                                                 ▲       │ on a timer
 //!   renew_lease (at the leader itself) ───────────────────────────┘       ▼
 //!                                                             proposes expired leases
@@ -334,12 +334,12 @@ impl Inner {
         // in between, and its TTL would begin before the grant.
         let view = self.reader.view();
         let (now, leading_term) = (leases.now(), self.leading_term());
-        let mut answer = |request: &LeaseRequest| {
-            let answer = match request.renews {
+        let mut serve = |request: &LeaseRequest| {
+            let outcome = match request.renews {
                 true => keeper.renew(now, &view, leading_term, call, request.lease),
                 false => keeper.time_to_live(now, &view, leading_term, call, request.lease),
             };
-            match answer {
+            match outcome {
                 Ok(LeaseResponse::Remaining { lease, remaining }) => {
                     leases.renewed.fetch_add(u64::from(request.renews), Ordering::Relaxed);
                     LeaseReply::Remaining { ttl_seconds: lease.ttl_seconds, remaining }
@@ -357,7 +357,7 @@ impl Inner {
                 }
             }
         };
-        requests.iter().map(&mut answer).collect()
+        requests.iter().map(&mut serve).collect()
     }
 }
 
@@ -408,11 +408,11 @@ async fn expire_leases(client: Client) {
         let due = match run_keeper(&client, leading_term).await {
             Ok(due) => due,
             Err(error) => {
-                tracing::warn!(%error, "the leases cannot be read, tried again soon");
+                tracing::warn!(%error, "cannot read the leases, will retry");
                 Vec::new()
             }
         };
-        let pause = match leading_term {
+        let interval = match leading_term {
             None => CHECK_INTERVAL,
             Some(term) => {
                 let keeper = inner.leases.keeper.lock().await;
@@ -430,7 +430,7 @@ async fn expire_leases(client: Client) {
             _ = leadership.changed() => continue,
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(interval) => {}
             _ = leadership.changed() => {}
         }
     }
@@ -471,7 +471,7 @@ async fn propose(client: &Client, operations: Vec<Operation>) {
                 }
                 (_, Ok(_)) => {}
                 (event, Err(error)) => {
-                    tracing::debug!(?event, %error, "not proposed, tried again soon");
+                    tracing::debug!(?event, %error, "proposal failed, will retry");
                 }
             }
         });
@@ -614,7 +614,7 @@ mod tests {
         }
         let run = run_keeper(&client, client.inner.leading_term());
         let ran = tokio::time::timeout(Duration::from_secs(10), run).await;
-        assert_eq!(ran.expect("it needs none of these threads"), Ok(Vec::new()));
+        assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
         end.cancel();
         service.stop().await;
     }

@@ -57,7 +57,7 @@ impl Passwords {
     }
 
     async fn free_thread(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.threads).acquire_owned().await.expect("it is never closed")
+        Arc::clone(&self.threads).acquire_owned().await.expect("the semaphore is never closed")
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
         let (service, _directory) = crate::service::tests::single_node().await;
         let client = service.client();
-        client.add_user("root", None).await.expect("it is new");
+        client.add_user("root", None).await.expect("add the user");
         client.grant_role("root", "root").await.expect("the user exists");
         client.enable_auth().await.expect("root has its role");
         let passwords = &client.inner.auth.passwords;

@@ -20,7 +20,8 @@ use crate::error::Error;
 pub struct FormatVersions {
     /// The newest version that this member knows.
     pub member: u32,
-    /// The newest version that may be used: the one that all members know and allow, or that of the data.
+    /// The newest version that may be used: the one that all members know and allow, or that of the
+    /// data.
     pub cluster: u32,
     /// The newest version that was used. A release must know it to run as a member.
     pub data: u32,

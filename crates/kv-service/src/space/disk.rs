@@ -131,9 +131,9 @@ impl Disk {
         match (compacting, self.keep_ballast(&space, least)) {
             (Ok(_), Ok(())) => self.last_failure = None,
             (Err(error), _) => {
-                self.log_failure("merges cannot be limited to the free space", &error)
+                self.log_failure("cannot limit compactions to the free space", &error)
             }
-            (_, Err(error)) => self.log_failure("the ballast cannot be kept", &error),
+            (_, Err(error)) => self.log_failure("cannot maintain the ballast", &error),
         }
         space
     }
@@ -151,7 +151,7 @@ impl Disk {
         if self.is_nearly_full(disk_space)
             && let Err(error) = self.ballast.delete()
         {
-            self.log_failure("the ballast cannot be given up", &error);
+            self.log_failure("cannot delete the ballast", &error);
         }
     }
 
@@ -181,10 +181,10 @@ impl Disk {
         let free_bytes = space.disk_space.map_or(0, |disk_space| disk_space.free_bytes) + held;
         if held > 0 && (self.is_nearly_full(least) || wanted == 0) {
             self.ballast.delete()?;
-            tracing::warn!(bytes = held, free_bytes = least.free_bytes, "ballast given up");
+            tracing::warn!(bytes = held, free_bytes = least.free_bytes, "ballast deleted");
         } else if held != wanted && free_bytes >= 2 * space.reserve + space.temporary + wanted {
             self.ballast.create(wanted)?;
-            tracing::debug!(bytes = wanted, "ballast made");
+            tracing::debug!(bytes = wanted, "ballast created");
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Disk {
     fn log_failure(&mut self, what: &'static str, error: &dyn Display) {
         let last_failure = Some(error.to_string());
         if self.last_failure != last_failure {
-            tracing::warn!(what, %error, "the disk cannot be watched");
+            tracing::warn!(what, %error, "disk space check failed");
             self.last_failure = last_failure;
         }
     }

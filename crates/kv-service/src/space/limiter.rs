@@ -96,7 +96,7 @@ impl SpaceLimiter {
         let next = self.begun.load(Ordering::Relaxed) + 1;
         self.request.notify_one();
         let mut finished = self.finished.subscribe();
-        finished.wait_for(|number| *number >= next).await.expect("this owns the sender");
+        finished.wait_for(|number| *number >= next).await.expect("the limiter owns the sender");
     }
 
     /// The free space on the disk at the last check, in bytes; `None` if unknown.
@@ -184,7 +184,7 @@ mod tests {
         assert!(!checking.is_finished());
         limiter.begin_check();
         limiter.finish_check(false, UNKNOWN, &SpaceReport::default());
-        checking.await.expect("it does not panic");
+        checking.await.expect("join the task");
         limiter.end_checks();
         limiter.check_now().await;
     }

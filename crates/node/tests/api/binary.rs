@@ -209,7 +209,10 @@ async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
     until("it waits", async || waiting.listens().await).await;
     let mut running = start("n1", first, &alone);
     running.ready().await;
-    until("it notices", async || waiting.log().contains("this member waits in vain")).await;
+    until("it notices", async || {
+        waiting.log().contains("this member cannot bootstrap its cluster")
+    })
+    .await;
     assert!(waiting.log().contains("add it (kvctl member add n2"), "{}", waiting.log());
     waiting.stop().await;
 }
@@ -311,7 +314,7 @@ async fn a_leader_that_stops_transfers_its_leadership() {
     }
     let mut old = nodes.swap_remove(leader.expect("one of them leads"));
     old.stop().await;
-    assert!(old.log().contains("leadership handed over"), "{}", old.log());
+    assert!(old.log().contains("leadership transferred"), "{}", old.log());
     let another_leads = leads(&nodes[0]).await || leads(&nodes[1]).await;
     assert!(another_leads, "another node leads at once, without waiting for an election");
     let mut kv =

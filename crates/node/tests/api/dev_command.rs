@@ -172,7 +172,7 @@ async fn a_command_that_was_killed_can_be_repeated_at_once() {
         // No health check ran before the nodes were ready, and no leader that stopped tried to
         // transfer its leadership to a node that had stopped.
         assert!(!log.contains("health check failed"), "{log}");
-        assert!(!log.contains("leadership not handed over"), "{log}");
+        assert!(!log.contains("leader transfer failed"), "{log}");
         assert_eq!(log.matches("\"msg\":\"stopped\"").count(), 2, "{log}");
     }
 }

@@ -102,6 +102,6 @@ async fn a_host_name_and_its_address_count_as_the_same_url() {
     };
     let mut elsewhere = start(home.path(), 2381);
     assert_eq!(elsewhere.ended().await.code(), Some(1));
-    assert!(elsewhere.log().contains("which is another address"), "{}", elsewhere.log());
+    assert!(elsewhere.log().contains("which is a different address"), "{}", elsewhere.log());
     start(home.path(), 2380).ready().await;
 }

@@ -59,7 +59,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
 
     let message = |rejected: Option<StartError>| rejected.expect("the cluster runs").to_string();
     let why = message(new_member().start().await.err());
-    assert!(why.contains("runs already") && why.contains("kvctl member add n2"), "{why}");
+    assert!(why.contains("is already running") && why.contains("kvctl member add n2"), "{why}");
     let added = one.client().member_add([url(second)], true).await.expect("it is added").0;
     let why = message(new_member().start().await.err());
     assert!(why.ends_with(": start this member with --initial-cluster-state existing"), "{why}");

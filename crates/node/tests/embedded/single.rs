@@ -180,7 +180,7 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
         ),
         (
             other().initial_member("default", ["http://a:1"]).initial_member("b", ["http://b:1"]),
-            "needs an address to listen",
+            "needs a peer listen address",
         ),
     ] {
         let error = builder.start().await.err().expect(why).to_string();

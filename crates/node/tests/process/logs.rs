@@ -19,7 +19,7 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
         .expect("the leadership is transferred");
     let successor = format!("{next_id:x} (n{})", next + 1);
     cluster
-        .wait_for_log(first, &["steps down", "a leadership transfer was requested", &successor])
+        .wait_for_log(first, &["stepping down", "a leadership transfer was requested", &successor])
         .await;
 
     let (url, is_learner) = (cluster.peer_url(3), true);
@@ -32,7 +32,7 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
 
     cluster.kill_node(first);
     cluster.kill_node(last);
-    cluster.wait_for_log(next, &["steps down", "no quorum responded"]).await;
+    cluster.wait_for_log(next, &["stepping down", "no quorum responded"]).await;
     assert_eq!(cluster.metric(next, "balsa_leader_step_downs_total").await, 1.0);
 
     // An id in another form is `n` with many hexadecimal digits, or `NodeId(…)`.

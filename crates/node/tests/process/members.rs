@@ -104,7 +104,7 @@ async fn a_lost_directory_is_replaced_by_another_member() {
     let status = cluster.process(lost).wait(STEP_TIMEOUT).expect("it ends by itself");
     assert_eq!(status.code(), Some(1));
     let log = cluster.process(lost).log_end();
-    assert!(log.contains("remove the member and add it anew"), "{log}");
+    assert!(log.contains("remove the member and add it again"), "{log}");
     assert!(!directory.join("log").exists(), "nothing was begun in the empty directory");
 
     let logs = [0, 1, 2].map(|node| cluster.directory().join(format!("n{}.log", node + 1)));
@@ -146,12 +146,12 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.process(last).start().expect("it starts");
     let status = cluster.process(last).wait(STEP_TIMEOUT).expect("it ends by itself");
     assert_eq!(status.code(), Some(1), "a majority runs");
-    assert!(log(&mut cluster).contains("a majority of the members runs"));
+    assert!(log(&mut cluster).contains("a majority of the members is running"));
 
     cluster.kill_node(lost);
     cluster.kill_node(stopped);
     cluster.start_node(last).await;
-    assert!(log(&mut cluster).contains("a new cluster is made of this member alone"));
+    assert!(log(&mut cluster).contains("forcing a new cluster with only this member"));
     assert_eq!((cluster.cluster_id(last).await, cluster.id(last).await), ids);
     cluster.verify(&record).await;
 
@@ -173,7 +173,7 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.kill_node(last);
     cluster.process(last).start().expect("it starts");
     cluster.start_node(lost).await;
-    assert!(log(&mut cluster).contains("and is not made again"));
+    assert!(log(&mut cluster).contains("was already forced"));
     cluster.verify(&record).await;
     let members = cluster.connection(last).members(CALL_TIMEOUT).await.expect("they are listed");
     assert_eq!(members.len(), 2);

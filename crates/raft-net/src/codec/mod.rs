@@ -95,7 +95,7 @@ pub enum DecodeError {
     #[error("{0} is missing, or of an unknown kind")]
     Missing(&'static str),
     /// A size exceeds its limit.
-    #[error("{what} are {size}, at most {limit} are allowed")]
+    #[error("{what} ({size}) exceed the limit of {limit}")]
     TooLarge {
         /// What was measured.
         what: &'static str,

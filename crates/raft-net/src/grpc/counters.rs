@@ -57,7 +57,7 @@ pub struct Counters {
 impl Counters {
     /// The counters of one peer.
     pub fn of(&self, peer: NodeId) -> Arc<PeerCounters> {
-        let mut peers = self.peers.lock().expect("no thread panics with this lock");
+        let mut peers = self.peers.lock().expect("lock is not poisoned");
         let known = peers.contains_key(&peer) || peers.len() < MAX_PEERS;
         let peer = if known { peer } else { NodeId(0) };
         Arc::clone(peers.entry(peer).or_default())
@@ -65,7 +65,7 @@ impl Counters {
 
     /// The current counts.
     pub fn read(&self) -> BTreeMap<NodeId, PeerCounts> {
-        let peers = self.peers.lock().expect("no thread panics with this lock");
+        let peers = self.peers.lock().expect("lock is not poisoned");
         peers.iter().map(|(peer, counters)| (*peer, counters.read())).collect()
     }
 }

@@ -43,10 +43,10 @@ pub enum DialError {
     #[error("{0}")]
     Unreachable(String),
     /// No response within this many milliseconds.
-    #[error("no answer within {0} ms")]
+    #[error("no response within {0} ms")]
     TimedOut(u128),
     /// The response is invalid.
-    #[error("the answer is invalid: {0}")]
+    #[error("invalid response: {0}")]
     InvalidResponse(#[from] DecodeError),
     /// The handshake was rejected.
     #[error("{error}")]
@@ -135,7 +135,7 @@ impl Call<'_> {
             let mut replies = client.open_lane(outgoing).await.map_err(from_status)?.into_inner();
             let first = replies.message().await.map_err(from_status)?;
             let first = first.and_then(|reply| reply.message);
-            Ok((codec::required(first, "the answer to the hello message")?, replies))
+            Ok((codec::required(first, "the response to the hello message")?, replies))
         };
         let (first, replies) = self.with_timeout(handshake).await?;
         match first {

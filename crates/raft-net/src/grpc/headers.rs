@@ -107,7 +107,7 @@ mod tests {
         damaged[2] ^= 1;
         let mut body = tonic::body::Body::new(CheckedHeaders::new(Whole(Some(damaged.into()))));
         let ended = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
-        let status = ended.expect("it ends").expect_err("it ends in an error");
+        let status = ended.expect("the body yields a frame").expect_err("the frame is an error");
         assert!(proto::checksum_error(&status).is_some(), "{status:?}");
     }
 

@@ -165,7 +165,8 @@ impl LaneTask {
         result
     }
 
-    /// The returned future is ready once the peer's addresses or this node's TLS files have changed.
+    /// The returned future is ready once the peer's addresses or this node's TLS files have
+    /// changed.
     fn next_change(&self) -> impl Future<Output = ()> {
         let mut addresses = self.addresses.clone();
         addresses.mark_unchanged();
@@ -230,7 +231,7 @@ impl LaneTask {
 
     fn set_channel(&self, channel: Option<(Channel, u32)>) {
         if self.lane == Lane::Urgent {
-            *self.channel.lock().expect("no thread panics with this lock") = channel;
+            *self.channel.lock().expect("lock is not poisoned") = channel;
         }
     }
 
@@ -477,7 +478,7 @@ impl LaneQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().expect("no thread panics with this lock")
+        self.state.lock().expect("lock is not poisoned")
     }
 }
 

@@ -149,13 +149,13 @@ impl Link {
 
     /// An open connection to the peer, for unary calls; `None` if there is none.
     pub fn channel(&self) -> Option<Channel> {
-        let open = self.channel.lock().expect("no thread panics with this lock");
+        let open = self.channel.lock().expect("lock is not poisoned");
         open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The format version of the peer. `None` if there is no open connection.
     pub fn format_version(&self) -> Option<u32> {
-        let open = self.channel.lock().expect("no thread panics with this lock");
+        let open = self.channel.lock().expect("lock is not poisoned");
         open.as_ref().map(|(_, version)| *version)
     }
 
@@ -200,12 +200,12 @@ impl Link {
 
     /// The id of the peer's data directory, as recorded in the membership.
     pub fn recorded_storage_id(&self) -> Option<u64> {
-        *self.recorded_storage_id.lock().expect("no thread panics with this lock")
+        *self.recorded_storage_id.lock().expect("lock is not poisoned")
     }
 
     /// Sets the recorded id of the peer's data directory.
     pub fn record_storage_id(&self, storage_id: Option<u64>) {
-        *self.recorded_storage_id.lock().expect("no thread panics with this lock") = storage_id;
+        *self.recorded_storage_id.lock().expect("lock is not poisoned") = storage_id;
     }
 
     /// Sets whether the peer is no longer a member. Returns whether that changed.

@@ -81,7 +81,7 @@ pub async fn fetch_members(
         let reply = client.members(request).await.map_err(from_status)?.into_inner();
         let responder = codec::required(
             Some(reply.sender).filter(|id| *id != 0),
-            "the id of the answering member",
+            "the id of the responding member",
         )?;
         let members = codec::members_from_wire(reply.members)?;
         let (cluster, has_committed) = (reply.cluster, reply.has_committed);

@@ -158,7 +158,7 @@ impl PeerProcesses {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no thread panics with this lock")
+        self.state.lock().expect("lock is not poisoned")
     }
 }
 

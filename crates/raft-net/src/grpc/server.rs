@@ -294,7 +294,7 @@ impl PeerPort {
         if let Err(why) = self.serve_http(stream).await {
             self.shared.counters.connections_broken.increment();
             // This is common. Important events are logged with the peer's lanes.
-            tracing::debug!(?from, why, "connection of a peer broken");
+            tracing::debug!(?from, why, "peer connection broken");
         }
     }
 

@@ -39,8 +39,8 @@ pub struct Shared {
     pub reported_addresses: ReportedAddresses,
     events: EventSink,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    /// The last reported rejection for each peer, separately for those by the peer (`true`) and those
-    /// by this node (`false`).
+    /// The last reported rejection for each peer, separately for those by the peer (`true`) and
+    /// those by this node (`false`).
     rejections: Mutex<BTreeMap<(NodeId, bool), HandshakeError>>,
 }
 
@@ -60,7 +60,7 @@ impl Shared {
 
     /// The links to all peers.
     pub fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
-        self.links.lock().expect("no thread panics with this lock")
+        self.links.lock().expect("lock is not poisoned")
     }
 
     /// The link to one peer.
@@ -127,7 +127,7 @@ impl Shared {
     }
 
     fn rejections(&self) -> MutexGuard<'_, BTreeMap<(NodeId, bool), HandshakeError>> {
-        self.rejections.lock().expect("no thread panics with this lock")
+        self.rejections.lock().expect("lock is not poisoned")
     }
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
@@ -197,13 +197,13 @@ pub struct ReportedAddresses {
 impl ReportedAddresses {
     /// This node's addresses, from its membership.
     pub fn own(&self) -> Vec<String> {
-        self.own.lock().expect("no thread panics with this lock").clone()
+        self.own.lock().expect("lock is not poisoned").clone()
     }
 
     /// Sets this node's addresses.
     pub fn set_own(&self, addresses: &[PeerAddress]) {
         let urls = addresses.iter().map(PeerAddress::url).collect();
-        *self.own.lock().expect("no thread panics with this lock") = urls;
+        *self.own.lock().expect("lock is not poisoned") = urls;
     }
 
     /// Records the addresses from a node's handshake. Invalid ones are ignored.
@@ -239,7 +239,7 @@ impl ReportedAddresses {
     }
 
     fn reported(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<PeerAddress>>> {
-        self.reported.lock().expect("no thread panics with this lock")
+        self.reported.lock().expect("lock is not poisoned")
     }
 }
 
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     fn address(text: &str) -> PeerAddress {
-        text.parse().expect("an address")
+        text.parse().expect("parse the address")
     }
 
     #[test]

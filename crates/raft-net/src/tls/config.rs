@@ -58,7 +58,8 @@ pub struct TlsConfig {
 pub struct CertFiles {
     /// The certificate, followed by those of intermediate CAs.
     pub cert_file: PathBuf,
-    /// The key, not encrypted: RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519.
+    /// The key, not encrypted: RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or
+    /// Ed25519.
     pub key_file: PathBuf,
 }
 
@@ -86,7 +87,7 @@ pub enum TlsError {
     #[error("{0}")]
     Config(String),
     /// The handshake thread could not be spawned.
-    #[error("the thread for TLS cannot be started: {0}")]
+    #[error("cannot start the TLS thread: {0}")]
     Thread(String),
 }
 

@@ -150,7 +150,7 @@ impl Tls {
             let rejection = wait_until_rejected(chain, UnixTime::now(), verifier, reloads);
             Ok(Box::new(ServerStream { stream, rejection: Some(Box::pin(rejection)) }))
         };
-        let runtime = self.0.runtime.as_ref().expect("it is not dropped");
+        let runtime = self.0.runtime.as_ref().expect("only `drop` takes the runtime");
         AbortOnDropHandle::new(runtime.spawn(handshake)).await?
     }
 

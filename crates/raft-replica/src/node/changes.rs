@@ -89,15 +89,15 @@ impl<R: Send + 'static> NodeHandle<R> {
                 Ok(next) => {
                     tracing::info!(
                         next = format!("{next:x}"),
-                        "leadership transferred, since this member is to be removed"
+                        "transferred leadership before this member's removal"
                     );
                     // The caller retries, and reaches the next leader.
                     return Err(ChangeFailure::NotMade);
                 }
-                Err(error) => tracing::warn!(%error, "leadership not handed over"),
+                Err(error) => tracing::warn!(%error, "leader transfer failed"),
             }
         }
-        tracing::info!(member = format!("{member:x}"), %change, "membership is to change");
+        tracing::info!(member = format!("{member:x}"), %change, "proposing membership change");
         let adds_second_voter =
             matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
         let steps = Change::Steps { steps: vec![step], leave: Leave::Auto };
@@ -155,7 +155,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let checked = rules::check(change, &cluster, self.policy, now.as_secs());
         if let Err(rejection) = &checked {
-            tracing::warn!(%change, %rejection, "change of members rejected");
+            tracing::warn!(%change, %rejection, "membership change rejected");
         }
         Ok(checked?)
     }

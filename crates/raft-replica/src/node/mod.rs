@@ -79,9 +79,9 @@ impl<R: Send + 'static> RunningNode<R> {
         }
         match replica.transfer_leadership(None, TRANSFER_TIMEOUT).await {
             Ok(leader) => {
-                tracing::info!(leader = format!("{leader:x}"), "leadership handed over")
+                tracing::info!(leader = format!("{leader:x}"), "leadership transferred")
             }
-            Err(error) => tracing::warn!(%error, "leadership not handed over"),
+            Err(error) => tracing::warn!(%error, "leader transfer failed"),
         }
     }
 }

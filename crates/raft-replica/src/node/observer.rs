@@ -99,7 +99,7 @@ impl Observer for NodeObserver {
             }
             Notice::SteppedDown { reason, other } => {
                 let other = other.map(|other| self.label(other));
-                tracing::warn!(%reason, other, "this leader steps down");
+                tracing::warn!(%reason, other, "leader stepping down");
             }
             Notice::MembershipChanged { index, membership } => {
                 let peers = self.peers(membership);
@@ -134,7 +134,7 @@ impl Observer for NodeObserver {
                 );
             }
             Notice::Failed { what, error } => {
-                tracing::warn!(what, %error, "failed, and is tried again");
+                tracing::warn!(what, %error, "operation failed, will retry");
             }
         }
         self.user_observer.notice(notice);

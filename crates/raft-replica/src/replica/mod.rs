@@ -160,7 +160,7 @@ impl<R: Send + 'static> Replica<R> {
         async move {
             match ending.wait_for(Option::is_some).await {
                 Ok(ended) => ended.clone().unwrap_or(Ending::Stopped),
-                Err(_) => Ending::Panicked("the thread that ends the replica is gone".to_owned()),
+                Err(_) => Ending::Panicked("the replica's supervisor thread is gone".to_owned()),
             }
         }
     }

@@ -45,7 +45,8 @@ tokio::task_local! {
 /// One step of a traced request on this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The step: `forward`, `proposal`, `sync`, `commit`, `apply`, `read index`, `change` or `failed`.
+    /// The step: `forward`, `proposal`, `sync`, `commit`, `apply`, `read index`, `change` or
+    /// `failed`.
     pub name: &'static str,
     /// The span of the whole call, which may be on another member.
     pub parent: TraceContext,
@@ -73,8 +74,8 @@ impl Trace {
         Arc::new(Trace { context, times: Mutex::default() })
     }
 
-    /// Runs a function. Requests that it makes to a replica belong to this trace. To trace a future,
-    /// poll it in the function.
+    /// Runs a function. Requests that it makes to a replica belong to this trace. To trace a
+    /// future, poll it in the function.
     pub fn enter<T>(self: &Arc<Trace>, run: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(Arc::clone(self)), run)
     }
@@ -186,16 +187,16 @@ impl Tracer {
         }
         self.committed(now, &out.apply, &mut spans);
         self.completed(began, now, &out.completions, &mut spans);
-        for answer in &out.outgoing.responses {
-            let Some((trace, start)) = self.calls.remove(&answer.call) else { continue };
+        for response in &out.outgoing.responses {
+            let Some((trace, start)) = self.calls.remove(&response.call) else { continue };
             lock(&trace.times).1 = Some(now);
-            let name = match answer.result {
+            let name = match response.result {
                 Ok(Done::Written { .. }) => continue,
                 Ok(Done::Readable(_)) => "read index",
                 Ok(Done::Changed(_) | Done::Transferred(_)) => "change",
                 Err(_) => "failed",
             };
-            let error = answer.result.as_ref().err().copied();
+            let error = response.result.as_ref().err().copied();
             spans.push(Span { error, ..OpenSpan::new(name, trace.context, start).end(now) });
         }
         spans

@@ -248,7 +248,7 @@ mod tests {
     }
 
     fn payload(command: &Edit) -> Bytes {
-        encode(command).expect("it is encoded").into()
+        encode(command).expect("encode the command").into()
     }
 
     /// The disk for a machine in memory: its snapshots, from which a start reads the state.
@@ -266,7 +266,8 @@ mod tests {
 
     impl Disk {
         fn new(seed: u64) -> Disk {
-            let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(seed))).expect("it opens");
+            let snapshots =
+                FileSnapshots::open(Arc::new(SimFiles::new(seed))).expect("open the snapshots");
             Disk { snapshots: Arc::new(snapshots), install_unfinished: Arc::default() }
         }
     }
@@ -299,7 +300,11 @@ mod tests {
         }
 
         fn digest(&self, machine: &OnDisk) -> Vec<u8> {
-            machine.machine.reader().read(|text| text.0.clone().into_bytes()).expect("it is valid")
+            machine
+                .machine
+                .reader()
+                .read(|text| text.0.clone().into_bytes())
+                .expect("state is not poisoned")
         }
     }
 
@@ -389,12 +394,12 @@ mod tests {
         let address = |machine: &Machine<Text>| Arc::as_ptr(&machine.current.state.read().unwrap());
         let first = address(&machine);
         let append = || entry(FORMAT, payload(&Edit::Append("a".to_owned())));
-        machine.apply(&[append()], &|_| true, &mut Vec::new()).expect("it applies");
+        machine.apply(&[append()], &|_| true, &mut Vec::new()).expect("apply the entry");
         assert_eq!(address(&machine), first);
-        let _job = machine.prepare_snapshot().expect("it is prepared");
+        let _job = machine.prepare_snapshot().expect("prepare the snapshot");
         assert_eq!(address(&machine), first);
         let next = Entry { index: Index(2), ..append() };
-        machine.apply(&[next], &|_| true, &mut Vec::new()).expect("it applies");
+        machine.apply(&[next], &|_| true, &mut Vec::new()).expect("apply the entry");
         assert_ne!(address(&machine), first);
     }
 }

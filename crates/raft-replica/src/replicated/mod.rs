@@ -215,7 +215,7 @@ impl<S: Replicated> ReplicatedNode<S> {
         })?;
         if encoded.len() > self.max_command_bytes {
             return Err(ReplicationError::Rejected(format!(
-                "the command has {} bytes, and {} are allowed: write less at once, or change \
+                "command of {} bytes exceeds the limit of {}: write less at once, or raise \
                  `Builder::max_command_bytes`",
                 encoded.len(),
                 self.max_command_bytes
@@ -373,7 +373,8 @@ fn listen_address(url: &String) -> Result<ListenAddress, StartError> {
     let found = address.to_socket_addrs().ok().and_then(|mut found| found.next());
     found.map(ListenAddress::Tcp).ok_or_else(|| {
         StartError::Config(format!(
-            "the host of {url} is not found: say where to listen with `Builder::listen_peer`"
+            "cannot resolve the host of {url}: set the listen address with \
+             `Builder::listen_peer`"
         ))
     })
 }

@@ -45,9 +45,8 @@ pub async fn begin(
     }
     if done.try_exists().map_err(|error| failed("look for", &done, error))? {
         tracing::warn!(
-            "a new cluster was made of this member at an earlier start, and is not made again: \
-             remove {setting}. If the majority was lost once more, start once without \
-             it and then with it"
+            "a new cluster was already forced at an earlier start: remove {setting}. If quorum \
+             was lost again, start once without it and then with it"
         );
         return Ok(false);
     }
@@ -69,18 +68,17 @@ pub async fn begin(
     let runs = |id| !is_other(id) || responders.contains(&id);
     if !responders.is_empty() && membership.has_quorum(runs) {
         return Err(StartError::NotForced(format!(
-            "a majority of the members runs ({} answered), so nothing is lost: start without \
-             {setting}. If they are to be given up all the same, stop them first",
+            "a majority of the members is running ({} responded), so nothing is lost: start \
+             without {setting}. To abandon them anyway, stop them first",
             list(membership, |id| responders.contains(&id))
         )));
     }
     tracing::warn!(
         removed = list(membership, is_other),
         last_entry = %position,
-        "a new cluster is made of this member alone. The other members are removed for good: \
-         their data is not used any more, and they come back only as new members with empty \
-         directories. Lost is what they acknowledged and this member's log does not hold; kept is \
-         all that it holds, acknowledged or not"
+        "forcing a new cluster with only this member. The other members are removed permanently, \
+         and can return only as new members with empty directories. Acknowledged writes that are \
+         not in this member's log are lost; everything in its log is kept, acknowledged or not"
     );
     Ok(true)
 }
@@ -95,7 +93,7 @@ pub async fn finish<R: Send + 'static>(
     let ready = node.read_index().await;
     ready.map_err(|error| StartError::NotForced(error.to_string()))?;
     tracing::warn!(
-        "the new cluster is there: start without {} from now on",
+        "the new cluster is ready: start without {} from now on",
         settings.names.force_new_cluster
     );
     Ok(())

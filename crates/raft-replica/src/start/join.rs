@@ -115,7 +115,7 @@ fn find_own_by(
     own: &InitialMember,
 ) -> Result<Owner, String> {
     if reported.members.is_empty() {
-        return Err("the member that was asked knows no members: ask again later".to_owned());
+        return Err("the responding member knows no members yet: retry later".to_owned());
     }
     if reported.members.len() != given.len() {
         return Err(format!(
@@ -172,8 +172,7 @@ pub async fn check_bootstrap(
         && !ResolvedUrls::look_up(runtime, urls()).await.are_same(advertised, &own.peer_urls)
     {
         return Err(StartError::Config(format!(
-            "{} has {} at {}, but {} is {}, which is \
-             another address",
+            "{} has {} at {}, but {} is {}, which is a different address",
             settings.names.initial_members,
             own.name,
             own.peer_urls.join(","),
@@ -212,7 +211,7 @@ impl Bootstrap {
                 return;
             }
             if let Err(error) = self.check_no_running_cluster(&runtime).await {
-                tracing::error!(%error, "this member waits in vain");
+                tracing::error!(%error, "this member cannot bootstrap its cluster");
             }
         }
     }
@@ -225,8 +224,8 @@ impl Bootstrap {
                 && let Some(first) = steps_before_joining(&reported, own, owner, names)
             {
                 return Err(StartError::Join(format!(
-                    "the cluster {:x} runs already, as its member at {} reports: {first}start \
-                     this member with {}",
+                    "the cluster {:x} is already running, as its member at {} reports: \
+                     {first}start this member with {}",
                     reported.cluster,
                     address.url(),
                     names.join_existing
@@ -244,8 +243,8 @@ impl Bootstrap {
 /// be the cluster that this node would bootstrap, if the node was removed and re-added under a new
 /// id.
 ///
-/// `None` if the cluster is not running yet, if it knows this node as one of its initial members, or if it
-/// has removed this node.
+/// `None` if the cluster is not running yet, if it knows this node as one of its initial members,
+/// or if it has removed this node.
 fn steps_before_joining(
     reported: &ClusterMembers,
     own: &InitialMember,
@@ -297,8 +296,8 @@ pub async fn is_dir_abandoned(
     tracing::warn!(
         data_dir = %settings.data_dir.display(),
         cluster = format!("{:x}", joined.cluster),
-        "the data directory holds no data, and belongs to a cluster that never came about or to a \
-         member that was removed; it is cleared, and this member joins the cluster that runs"
+        "the data directory holds no data, and belongs to a removed member or to a cluster that \
+         never formed; clearing it to join the running cluster"
     );
     true
 }
@@ -407,7 +406,7 @@ async fn look_up(urls: Vec<String>) -> ResolvedUrls {
                 Ok(addresses) => break addresses.collect(),
                 Err(error) => error,
             };
-            tracing::warn!(url, %error, "the host of a peer URL is not found");
+            tracing::warn!(url, %error, "cannot resolve the host of a peer URL");
             if began.elapsed() >= LOOKUP_TIMEOUT {
                 break BTreeSet::new();
             }
@@ -448,7 +447,7 @@ mod tests {
 
     #[test]
     fn a_node_finds_itself_by_its_urls() {
-        let owner = found(&["http://b:1", "http://a:1"]).expect("it is there");
+        let owner = found(&["http://b:1", "http://a:1"]).expect("find this node");
         assert_eq!((owner.node, owner.cluster), (NodeId(2), 77));
         assert_eq!(owner.bootstrap, SnapshotMeta::default(), "it has no membership yet");
     }

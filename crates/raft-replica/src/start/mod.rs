@@ -360,8 +360,8 @@ fn check_restored_members(
         format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
     };
     Err(StartError::Config(format!(
-        "{} was restored for the member {} of {}, but {} and {} say otherwise: \
-         correct them, or delete the directory and restore it with these settings",
+        "{} was restored for the member {} of {}, but {} and {} do not match: correct them, or \
+         delete the directory and restore it with these settings",
         settings.data_dir.display(),
         restored.get(&own).map_or("", |own| &own.name),
         restored.values().map(describe).collect::<Vec<_>>().join(","),
@@ -402,7 +402,7 @@ fn create_transport<R: Send + 'static>(
     replica: &Replica<R>,
     runtime: &NodeRuntime,
 ) -> Result<Net, StartError> {
-    let failed = |error| StartError::System { what: "the transport cannot be started", error };
+    let failed = |error| StartError::System { what: "cannot start the transport", error };
     if let Some(factory) = settings.transport.take() {
         let transport = factory(identity, replica.events(), &runtime.handle());
         return Ok(Net::Other(transport.map_err(failed)?));
@@ -422,7 +422,7 @@ fn create_transport<R: Send + 'static>(
 /// If the system's random number generator fails.
 pub fn random() -> Result<u64, StartError> {
     let failed = |error| StartError::System {
-        what: "the system gives no random numbers",
+        what: "cannot get random numbers from the system",
         error: io::Error::other(error),
     };
     getrandom::u64().map_err(failed)
@@ -443,7 +443,7 @@ impl PeerSockets {
             return Ok(PeerSockets(Vec::new()));
         }
         if settings.listen_peer.is_empty() && settings.initial_members.len() > 1 {
-            let text = "a node with peers needs an address to listen for them";
+            let text = "a node with peers needs a peer listen address";
             return Err(StartError::Config(text.to_owned()));
         }
         let has_tls = settings.peer_options.tls.is_some();

@@ -55,10 +55,10 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     assert_eq!(late, Err(unknown), "the write may still be done");
     assert!(took >= timeout, "it ended before its deadline, after {took:?}");
     assert!(took < TIMEOUT / 4, "it waited for the disk: {took:?}");
-    assert_eq!(handle.pending_calls(), 0, "it is answered");
+    assert_eq!(handle.pending_calls(), 0, "the call has completed");
 
     node.log_faults.writes.unblock();
-    write(&handle, "after").await.expect("the disk goes on");
+    write(&handle, "after").await.expect("the write completes after the hang");
     assert_eq!(node.texts(), ["late", "after"], "it was done after all");
     assert!(matches!(replica.stop().await, Ending::Stopped));
 }

@@ -62,7 +62,7 @@ async fn a_panic_of_the_state_machine_ends_the_replica_on_any_thread() {
         let mut node = TestNode::new();
         node.threads = threads.clone();
         let (replica, handle) = node.start_as_leader().await;
-        write(&handle, "before").await.expect("nothing is wrong yet");
+        write(&handle, "before").await.expect("write before the fault");
         let writes: Vec<_> = [PANIC, "after it", "last"]
             .map(|text| {
                 let handle = handle.clone();
@@ -87,7 +87,7 @@ async fn a_panic_of_the_log_ends_the_replica_on_any_thread() {
         let mut node = TestNode::new();
         node.threads = threads.clone();
         let (replica, handle) = node.start_as_leader().await;
-        write(&handle, "before").await.expect("nothing is wrong yet");
+        write(&handle, "before").await.expect("write before the fault");
         node.log_faults.set_write_outcome(WriteOutcome::Panic);
         let error = write(&handle, "lost").await.expect_err("the replica has ended");
         assert_eq!(error, UNKNOWN, "{threads:?}");
@@ -103,8 +103,8 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
     let writes = write_while_log_hangs(&node, &handle, ["left".to_owned()]).await;
     writes.iter().for_each(|write| write.abort());
     node.log_faults.writes.unblock();
-    until("the call is answered", || handle.pending_calls() == 0).await;
-    write(&handle, "after").await.expect("it goes on");
+    until("the call completes", || handle.pending_calls() == 0).await;
+    write(&handle, "after").await.expect("the replica keeps running");
     assert_eq!(node.texts(), ["left", "after"], "both writes are done");
     assert!(matches!(replica.stop().await, Ending::Stopped));
 }

@@ -31,13 +31,19 @@ async fn no_call_is_lost_when_many_threads_add_input() {
                     let handle = handle.clone();
                     let runtime =
                         tokio::runtime::Builder::new_current_thread().enable_all().build();
-                    let runtime = runtime.expect("a runtime can be started");
+                    let runtime = runtime.expect("build a runtime");
                     thread::spawn(move || {
                         for number in 0..400 / clients {
                             runtime.block_on(async {
                                 let text = command(&format!("{client}-{number}"));
-                                handle.write(FORMAT, text, MAX_CALL).await.expect("in time");
-                                handle.read_index(MAX_CALL).await.expect("in time");
+                                handle
+                                    .write(FORMAT, text, MAX_CALL)
+                                    .await
+                                    .expect("the call completes in time");
+                                handle
+                                    .read_index(MAX_CALL)
+                                    .await
+                                    .expect("the call completes in time");
                             });
                         }
                     })
@@ -45,7 +51,7 @@ async fn no_call_is_lost_when_many_threads_add_input() {
                 .collect();
             for caller in callers {
                 let joined = tokio::task::spawn_blocking(move || caller.join()).await;
-                joined.expect("it is waited for").expect("each call was answered");
+                joined.expect("it is waited for").expect("each call completed");
             }
             assert_eq!(node.texts().len(), 400 / clients * clients, "{threads:?}");
             assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");
@@ -100,7 +106,7 @@ async fn a_panic_of_the_raft_worker_ends_the_replica_and_not_the_thread_that_ran
     let mut node = TestNode::new();
     node.observer = Arc::new(PanickingObserver);
     let (replica, handle) = node.start_as_leader().await;
-    write(&handle, "before").await.expect("it leads");
+    write(&handle, "before").await.expect("the node is the leader");
     handle.deliver(rejected());
     match in_time("it ends", replica.wait()).await {
         Ending::Panicked(message) => assert_eq!(message, "a panic for this test"),

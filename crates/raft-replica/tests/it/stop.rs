@@ -42,7 +42,7 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
             let mut results = Vec::new();
             for client in clients {
                 results.push(
-                    in_time("a client has its answer", client)
+                    in_time("a client has its response", client)
                         .await
                         .expect("the client does not panic"),
                 );
@@ -77,7 +77,7 @@ async fn write_until_error(
 /// Restarts the replica and compares its state with the clients' results.
 async fn check(node: &mut TestNode, results: &[ClientResults]) {
     let (replica, handle) = node.start_as_leader().await;
-    in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");
+    in_time("a read", handle.read_index(TIMEOUT)).await.expect("the node is the leader");
     let texts = node.texts();
     let times = |text: &String| texts.iter().filter(|found| *found == text).count();
     for ClientResults { acknowledged, failed: (text, error) } in results {
@@ -101,7 +101,7 @@ async fn check(node: &mut TestNode, results: &[ClientResults]) {
 async fn the_applied_state_is_durable_after_a_stop() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
-    write(&handle, "kept").await.expect("it leads");
+    write(&handle, "kept").await.expect("the node is the leader");
     assert!(matches!(replica.stop().await, Ending::Stopped));
     drop((replica, handle));
     node.restart();

@@ -17,10 +17,13 @@ async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
             let (replica, handle) = node.start_as_leader().await;
             for number in 0..40 {
                 let text = format!("{start}-{number}");
-                let (position, reply) = write(&handle, &text).await.expect("it leads");
+                let (position, reply) =
+                    write(&handle, &text).await.expect("the node is the leader");
                 assert_eq!(reply.text, text, "{threads:?}");
                 written.push(text);
-                let read = in_time("the read", handle.read_index(TIMEOUT)).await.expect("it leads");
+                let read = in_time("the read", handle.read_index(TIMEOUT))
+                    .await
+                    .expect("the node is the leader");
                 assert!(read >= position.index, "{threads:?}: a read shows what was written");
                 assert_eq!(node.texts(), written, "{threads:?}");
             }
@@ -39,7 +42,7 @@ async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
         let (replica, handle) = node.start_as_leader().await;
         for round in 0..3 {
             let before = node.log_faults.idle_calls();
-            write(&handle, &format!("{round}")).await.expect("it leads");
+            write(&handle, &format!("{round}")).await.expect("the node is the leader");
             until("the idle log is called", || node.log_faults.idle_calls() > before).await;
         }
         replica.stop().await;
@@ -53,7 +56,7 @@ async fn the_only_voter_serves_reads_while_its_disk_hangs() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
     let writes = write_while_log_hangs(&node, &handle, ["hangs".to_owned()]).await;
-    in_time("a read", handle.read_index(TIMEOUT)).await.expect("it leads");
+    in_time("a read", handle.read_index(TIMEOUT)).await.expect("the node is the leader");
     node.log_faults.writes.unblock();
     for write in writes {
         write.await.expect("the client does not panic").expect("the write is done");

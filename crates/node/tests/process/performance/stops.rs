@@ -48,7 +48,7 @@ async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
     assert!(gap < ELECTION_TIMEOUT, "no write succeeded for {gap:?}");
     assert_ne!(next, leader, "a stopped node does not lead");
     let log = fs::read_to_string(&cluster.process(leader).spec().log).expect("it has a log");
-    assert!(log.contains("leadership handed over"), "no transfer in the log:\n{log}");
+    assert!(log.contains("leadership transferred"), "no transfer in the log:\n{log}");
 
     cluster.start_node(leader).await;
     let record = load.stop().await;
@@ -79,8 +79,7 @@ async fn a_member_with_a_deleted_directory_does_not_start() {
     let status = node.wait(STEP_TIMEOUT).expect("and ends by itself");
     let log = node.log_end();
     assert_eq!(status.code(), Some(1), "{log}");
-    for words in
-        ["was in the cluster before with the data directory", "bring the old directory back"]
+    for words in ["was in the cluster before with the data directory", "restore the old directory"]
     {
         assert!(log.contains(words), "{words:?} is not in\n{log}");
     }

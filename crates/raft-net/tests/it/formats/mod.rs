@@ -22,7 +22,7 @@ fn frames_of_the_previous_version_are_read_and_written_the_same() {
     assert!(lines.lines().count() >= 100);
     for line in lines.lines() {
         let (hex, shown) = line.split_once(' ').expect("a line has two parts");
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("it is hex");
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("decode hex");
         let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
         let frame = codec::decode(&bytes).unwrap_or_else(|error| panic!("{error}: {shown}"));
         assert_eq!(frame.to_string().trim_end(), shown);
@@ -34,7 +34,7 @@ fn frames_of_the_previous_version_are_read_and_written_the_same() {
 fn random_frames() -> String {
     let (mut runner, mut lines) = (TestRunner::deterministic(), String::new());
     for _ in 0..120 {
-        let frame = frames::any_frame().new_tree(&mut runner).expect("it is drawn").current();
+        let frame = frames::any_frame().new_tree(&mut runner).expect("generate a frame").current();
         let hex: String = codec::encode(&frame).iter().map(|byte| format!("{byte:02x}")).collect();
         writeln!(lines, "{hex} {}", frame.to_string().trim_end()).expect("a string has room");
     }

@@ -33,7 +33,7 @@ fn start_corrupting_proxy(listener: TcpListener, target: SocketAddr, bit_to_flip
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(target) else { continue };
             for stream in [&client, &server] {
-                stream.set_nodelay(true).expect("a socket that is open can be set");
+                stream.set_nodelay(true).expect("set the socket option");
             }
             let clones = (server.try_clone(), client.try_clone());
             let (Ok(from_server), Ok(to_client)) = clones else { continue };
@@ -47,7 +47,7 @@ fn start_corrupting_proxy(listener: TcpListener, target: SocketAddr, bit_to_flip
 fn copy_data(mut from: TcpStream, mut to: TcpStream, bit_to_flip: Option<&BitToFlip>) {
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
-        let bit = bit_to_flip.and_then(|bit| bit.lock().expect("no thread panicked").take());
+        let bit = bit_to_flip.and_then(|bit| bit.lock().expect("lock is not poisoned").take());
         if let Some(bit) = bit {
             let bit = bit % (8 * length);
             buffer[bit / 8] ^= 1 << (bit % 8);
@@ -87,14 +87,14 @@ fn a_flipped_bit_is_always_detected() {
     let one = TestNode::start(listen(), identity(1, 101), quick.clone());
     let two = TestNode::start(listen(), identity(2, 102), quick);
     let (proxy, bit_to_flip) = (listen(), BitToFlip::default());
-    let address = proxy.local_addr().expect("it is bound").into();
+    let address = proxy.local_addr().expect("get the local address").into();
     start_corrupting_proxy(proxy, two.address, Arc::clone(&bit_to_flip));
     one.transport.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
     until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
 
     let mut index = 1;
     for bit in (0..MESSAGE_BITS).step_by(5) {
-        *bit_to_flip.lock().expect("no thread panicked") = Some(bit);
+        *bit_to_flip.lock().expect("lock is not poisoned") = Some(bit);
         let damaged = index;
         let (began, broken_before) = (Instant::now(), one.counts_of(&two).lanes_broken);
         // Sends appends until one arrives after the damaged one, on this lane or the next.
@@ -106,7 +106,7 @@ fn a_flipped_bit_is_always_detected() {
             for body in &received {
                 assert_eq!(*body, append(appended(body), PAYLOAD_BYTES), "bit {bit} came through");
             }
-            let is_flipped = bit_to_flip.lock().expect("no thread panicked").is_none();
+            let is_flipped = bit_to_flip.lock().expect("lock is not poisoned").is_none();
             if is_flipped && received.iter().any(|body| appended(body) > damaged) {
                 break;
             }

@@ -85,7 +85,8 @@ fn another_protocol_version_is_rejected_and_both_versions_are_reported() {
     let mut raw = RawPeer::dial(&node);
     let newer = wire::Hello { protocol_version: 99, lane: 77, ..hello(2, 1) };
     raw.send(wire::lane_request::Message::Hello(newer));
-    let reply = raw.reply().expect("the handshake is answered").expect("with a message");
+    let reply =
+        raw.reply().expect("receive the handshake response").expect("the reply has a message");
     let Some(wire::lane_reply::Message::Rejection(rejected)) = reply.message else {
         panic!("not rejected: {reply:?}");
     };
@@ -99,7 +100,7 @@ fn another_protocol_version_is_rejected_and_both_versions_are_reported() {
 fn a_member_reports_the_lost_data_directory_of_another_one() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
     one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
-    let runtime = Runtime::new().expect("a runtime can be built");
+    let runtime = Runtime::new().expect("build a runtime");
     let options = Options::default();
     let ask = |new_member: Identity, peer| {
         runtime.block_on(check_lost_data_directory(

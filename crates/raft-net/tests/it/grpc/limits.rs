@@ -47,7 +47,7 @@ impl RawPeer {
     pub fn dial(node: &TestNode) -> RawPeer {
         let (requests, unsent) = mpsc::channel(16);
         RawPeer {
-            runtime: Runtime::new().expect("a runtime can be built"),
+            runtime: Runtime::new().expect("build a runtime"),
             address: format!("http://{}", node.address),
             requests,
             unsent: Some(ReceiverStream::new(unsent)),
@@ -59,7 +59,8 @@ impl RawPeer {
     pub fn connected(node: &TestNode, lane: wire::Lane) -> RawPeer {
         let mut raw = RawPeer::dial(node);
         raw.send(Message::Hello(wire::Hello { lane: lane.into(), ..hello(2, 1) }));
-        let reply = raw.reply().expect("the handshake is answered").expect("with a message");
+        let reply =
+            raw.reply().expect("receive the handshake response").expect("the reply has a message");
         assert!(matches!(reply.message, Some(wire::lane_reply::Message::Welcome(_))), "{reply:?}");
         raw
     }
@@ -79,7 +80,7 @@ impl RawPeer {
                 *replies = Some(client.open_lane(unsent).await?.into_inner());
             }
             let reply = replies.as_mut().expect("the lane was opened").message();
-            timeout(MAX_WAIT, reply).await.expect("the node answers or closes the connection")
+            timeout(MAX_WAIT, reply).await.expect("the node responds or closes the connection")
         })
     }
 }

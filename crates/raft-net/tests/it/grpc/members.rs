@@ -52,7 +52,7 @@ impl MemberService for TestMembers {
 
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {
         assert_eq!(timeout, Duration::from_secs(3), "the time that was given");
-        self.received.lock().expect("no thread panicked").push(change.clone());
+        self.received.lock().expect("lock is not poisoned").push(change.clone());
         Box::pin(async move {
             match change {
                 MemberChange::Remove(member_id) => {
@@ -177,7 +177,7 @@ fn call(change: MemberChange) -> ChangeCall {
 
 #[test]
 fn membership_requests_are_served() {
-    let runtime = Runtime::new().expect("a runtime can be built");
+    let runtime = Runtime::new().expect("build a runtime");
     let service = Arc::new(TestMembers::default());
     let one = start_with(&service);
     let (options, address) = (Options::default(), one.address.into());
@@ -196,11 +196,11 @@ fn membership_requests_are_served() {
     assert_eq!(ask(call(promote.clone())), Err(ChangeRejection::Unhealthy.into()));
     let stranger = ChangeCall { cluster: 0xbad, ..call(remove.clone()) };
     assert_eq!(ask(stranger), Err(ChangeFailure::NotMade), "another cluster's change");
-    let received = service.received.lock().expect("no thread panicked").clone();
+    let received = service.received.lock().expect("lock is not poisoned").clone();
     assert_eq!(received, [remove, promote]);
 
     // No node listens there, so the change was certainly not made.
-    let unused = [listen().local_addr().expect("it was bound").into()];
+    let unused = [listen().local_addr().expect("get the local address").into()];
     let unsent = request_change(&options, &unused, call(MemberChange::Promote(NodeId(9))));
     assert_eq!(runtime.block_on(unsent), Err(ChangeFailure::NotMade));
 }
@@ -214,8 +214,8 @@ fn a_removed_member_is_rejected_and_learns_that_it_was_removed() {
     let options = Options::default();
     let addresses = [one.address.into()];
     let response = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
-    let runtime = Runtime::new().expect("a runtime can be built");
-    let response = runtime.block_on(response).expect("it answers");
+    let runtime = Runtime::new().expect("build a runtime");
+    let response = runtime.block_on(response).expect("the peer responds");
     let incarnation = one.identity.incarnation;
     assert_eq!(response, LostDataDirectory { incarnation, storage_id: None, is_removed: true });
 }
@@ -245,7 +245,7 @@ fn responses_go_to_the_address_that_the_connecting_node_reports() {
     one.shut_down();
 
     let (one, two) = (start(1), start(2));
-    let elsewhere = listen().local_addr().expect("it was bound").into();
+    let elsewhere = listen().local_addr().expect("get the local address").into();
     two.transport.set_peers(vec![raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
     one.transport.set_peers(vec![one.as_peer(), two.as_peer()]);
     let deadline = std::time::Instant::now() + MAX_WAIT;

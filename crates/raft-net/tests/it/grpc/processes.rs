@@ -93,28 +93,28 @@ struct ProxyState {
 
 impl TestProxy {
     fn to(target: SocketAddr, listener: std::net::TcpListener) -> TestProxy {
-        let runtime = Runtime::new().expect("a runtime can be built");
+        let runtime = Runtime::new().expect("build a runtime");
         let address = listener.local_addr().expect("the listener is bound");
-        listener.set_nonblocking(true).expect("a socket can be set so");
+        listener.set_nonblocking(true).expect("set the socket option");
         let state =
             Arc::new(Mutex::new(ProxyState { target, forwards_close: true, open: Vec::new() }));
         let shared = Arc::clone(&state);
         runtime.spawn(async move {
-            let listener = TcpListener::from_std(listener).expect("the listener is good");
+            let listener = TcpListener::from_std(listener).expect("register the listener");
             while let Ok((near, _)) = listener.accept().await {
                 let (target, forwards_close) = {
-                    let state = shared.lock().expect("no thread panicked");
+                    let state = shared.lock().expect("lock is not poisoned");
                     (state.target, state.forwards_close)
                 };
                 let task = tokio::spawn(relay(near, target, forwards_close));
-                shared.lock().expect("no thread panicked").open.push(task.abort_handle());
+                shared.lock().expect("lock is not poisoned").open.push(task.abort_handle());
             }
         });
         TestProxy { address, runtime, state }
     }
 
     fn set(&self, change: impl FnOnce(&mut ProxyState)) {
-        change(&mut self.state.lock().expect("no thread panicked"));
+        change(&mut self.state.lock().expect("lock is not poisoned"));
     }
 
     /// Closes all connections. New ones are possible immediately.
@@ -236,7 +236,7 @@ fn all_other_nodes_report_the_end_of_a_process() {
     until("all are connected", || {
         all.iter().all(|one| all.iter().all(|two| one.id() == two.id() || connected(one, two)))
     });
-    let last = nodes.pop().expect("there are four");
+    let last = nodes.pop().expect("the cluster has four nodes");
     let (peer, incarnation) = (last.id(), last.identity.incarnation);
     last.kill();
     for node in &nodes {

@@ -28,14 +28,14 @@ pub struct SlowPeer {
 
 impl SlowPeer {
     pub fn start(listener: TcpListener, identity: Identity, window_bytes: u32) -> SlowPeer {
-        let runtime = Runtime::new().expect("a runtime can be built");
+        let runtime = Runtime::new().expect("build a runtime");
         let address = listener.local_addr().expect("the listener is bound");
         let (reads_bulk, may_read_bulk) = watch::channel(false);
         let (frame_sender, frames) = channel();
         let service = Service { identity, may_read_bulk, frame_sender: Mutex::new(frame_sender) };
         let entered = runtime.enter();
-        listener.set_nonblocking(true).expect("a socket can be set so");
-        let listener = tokio::net::TcpListener::from_std(listener).expect("the listener is good");
+        listener.set_nonblocking(true).expect("set the socket option");
+        let listener = tokio::net::TcpListener::from_std(listener).expect("register the listener");
         let server = Server::builder()
             .initial_stream_window_size(window_bytes)
             .initial_connection_window_size(window_bytes)
@@ -58,7 +58,7 @@ impl SlowPeer {
 
     /// The lane of the next frame, and its heartbeat's round or its append's index.
     pub fn next_frame(&self) -> (Lane, u64) {
-        self.frames.recv_timeout(MAX_WAIT).expect("a frame comes")
+        self.frames.recv_timeout(MAX_WAIT).expect("receive a frame")
     }
 }
 
@@ -97,7 +97,7 @@ impl peer_server::Peer for Service {
         let message = Some(wire::lane_reply::Message::Welcome(welcome));
         replies.try_send(Ok(wire::LaneReply { message })).expect("the channel has room");
         let mut may_read_bulk = self.may_read_bulk.clone();
-        let frame_sender = self.frame_sender.lock().expect("no thread panicked").clone();
+        let frame_sender = self.frame_sender.lock().expect("lock is not poisoned").clone();
         tokio::spawn(async move {
             if lane == Lane::Bulk && may_read_bulk.wait_for(|may_read| *may_read).await.is_err() {
                 return;

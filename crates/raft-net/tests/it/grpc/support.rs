@@ -91,14 +91,14 @@ impl TestNode {
             .worker_threads(2)
             .enable_all()
             .build()
-            .expect("a runtime can be built");
+            .expect("build a runtime");
         let (sender, events) = channel();
         let sink = Box::new(move |event| {
             // The test may have ended and dropped the receiver.
             let _ = sender.send(event);
         });
         let transport = GrpcTransport::new(runtime.handle(), identity, options, sink);
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("get the local address");
         TestNode { identity, address, transport, runtime, events }
     }
 

@@ -118,7 +118,7 @@ impl TestNode {
 
     /// All texts in the state machine, in order.
     pub fn texts(&self) -> Vec<String> {
-        let state = self.current_state.clone().expect("it was started");
+        let state = self.current_state.clone().expect("the node was started");
         let texts = Journal::open(state, self.bootstrap.clone()).texts();
         texts.into_iter().map(|(_, text)| text).collect()
     }
@@ -139,7 +139,7 @@ pub fn thread_layouts() -> Vec<Threads> {
 
 /// Writes a text.
 pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
-    in_time("the write is answered", handle.write(FORMAT, command(text), TIMEOUT)).await
+    in_time("the write completes", handle.write(FORMAT, command(text), TIMEOUT)).await
 }
 
 /// Hangs the log's disk and writes the texts in order. Returns when all of them are waiting for the
