@@ -376,10 +376,7 @@ mod tests {
 
     #[test]
     fn the_caller_is_short() {
-        assert_eq!(
-            caller(Some("crates/raft-replica/src/start/mod.rs"), Some(7)),
-            "node/launch.rs:7"
-        );
+        assert_eq!(caller(Some("crates/raft-replica/src/start/mod.rs"), Some(7)), "start/mod.rs:7");
         assert_eq!(caller(Some("main.rs"), Some(7)), "main.rs:7");
         assert_eq!(caller(None, None), "unknown:0");
     }
