@@ -2,7 +2,7 @@
 //!
 //! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
 //! are also trace events with the target [`TRACE_TARGET`]: `turn` for each run that had work,
-//! `asked` for each request, and `completed` for each batch of responses. They show how a request
+//! `asked` for each request, and `answered` for each batch of responses. They show how a request
 //! passes through the threads of several nodes. Their field `at_us` is the Unix time in
 //! microseconds (for a run, its end), so events of several processes on one machine can be
 //! compared. Without a subscriber they cost almost nothing.
