@@ -169,7 +169,7 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
     let _unread = again.await.expect("a cancelled backup does not count");
 
     assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("it stops").success());
-    assert!(!cluster.log(0).contains("left behind"));
+    assert!(!cluster.log(0).contains("abandoning a thread"));
     let mut chunks = second.into_inner();
     while chunks
         .message()
