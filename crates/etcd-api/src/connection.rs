@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tower_service::Service as _;
 
 use crate::access::OverTls;
-use crate::admission::{RenewalStreams, UnreadBytes};
 use crate::auth::Remote;
+use crate::limits::{RenewalStreams, UnreadBytes};
 use crate::metrics::Metrics;
 use crate::options::Options;
 

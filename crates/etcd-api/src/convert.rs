@@ -1,16 +1,14 @@
 //! Converts the store's responses to etcd's messages. [`kv_statemachine::codec::requests`] converts
 //! the requests.
 
+use kv_service::Header;
 use kv_statemachine::watch::{Event, EventKind};
 use kv_statemachine::{
-    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, TxnResponse,
+    Alarm, DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, TxnResponse,
 };
 use proto::{etcdserverpb as wire, mvccpb};
-use wire::response_op::Response;
-
-use kv_service::Header;
-use kv_statemachine::Alarm;
 use raft_net::MemberStatus;
+use wire::response_op::Response;
 
 pub fn header(header: Header, revision: i64) -> wire::ResponseHeader {
     wire::ResponseHeader {

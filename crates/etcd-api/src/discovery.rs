@@ -18,12 +18,11 @@ use proto::mvccpb::KeyValue;
 use raft_net::grpc::{Options, connect_as_client};
 use raft_net::tls::Tls;
 use raft_net::{Backoff, PeerAddress};
+use raft_replica::membership::member_id;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
-
-use raft_replica::membership::member_id;
 
 /// How often to poll while members are missing.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

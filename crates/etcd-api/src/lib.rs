@@ -1,4 +1,24 @@
-//! etcd's API on a node: gRPC and HTTP on one port.
+//! Serves etcd's v3 API for a Balsa node: gRPC, the JSON gateway, health checks and metrics.
+//!
+//! [`Server::start`] takes listening sockets and the node's [`Client`]. The server runs on its own
+//! threads, so that client load does not delay Raft messages. It converts requests to the store's
+//! types, validates them as etcd does, and responds with etcd's headers, codes and messages, which
+//! clients depend on. Methods that are not implemented yet return `Unimplemented`.
+//!
+//! ```no_run
+//! # use std::sync::Arc;
+//! # use etcd_api::{Listeners, Metrics, Options, Server};
+//! # async fn run(client: kv_service::Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let socket = std::net::TcpListener::bind("127.0.0.1:2379")?;
+//! let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
+//! let metrics = Arc::new(Metrics::new(false));
+//! let server = Server::start(listeners, client, metrics, &Options::default())?;
+//! server.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # The path of a request
 //!
 //! ```text
 //!   client ─▶ connection ─▶ router ─┬▶ admission ─▶ service ─▶ Client
@@ -6,29 +26,27 @@
 //!                                              └▶ pages: /health, /version, /metrics
 //! ```
 //!
-//! A [`Server`] takes listening sockets and a [`Client`]. It runs on its own
-//! threads, so that requests of clients do not delay messages between nodes. Requests are
-//! converted to the types of the store, checked as in etcd, and answered with the headers, codes
-//! and messages of etcd, since clients depend on these.
+//! A module imports only modules below it in this table.
 //!
-//! | module | content |
+//! | Module | Contents |
 //! |---|---|
-//! | `connection` | client connections, buffered writes, limits on pings |
-//! | `router` | the service or page for each path |
-//! | `admission` | limits on open requests, checked before a message is read |
-//! | `auth` | who calls, which methods they may use, the audit log |
-//! | `go_grpc` | checks of gRPC request headers, and error texts, as in Go's gRPC |
+//! | `router` | the service or handler for each path |
+//! | `connection` | client connections, write coalescing, ping limits |
+//! | `admission` | the checks that run before a gRPC message is read |
 //! | `service` | the gRPC services |
-//! | `convert` | from answers of the store to etcd's messages |
-//! | `status` | from errors to gRPC status codes |
-//! | `access` | checks of the host and the origin of HTTP requests |
-//! | `gateway` | the gRPC services as JSON over HTTP |
+//! | `access` | host and origin checks for HTTP requests |
+//! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
 //! | `pages` | health checks, version and metrics over HTTP |
-//! | `metrics` | the metrics, in the format of Prometheus |
-//! | `otlp` | traces and metrics for an OpenTelemetry collector |
-//! | `discovery` | a client of this API in another cluster, through which initial members meet |
-//!
-//! Methods of etcd that are not implemented yet are answered with `Unimplemented`.
+//! | `options` | the server's listeners and settings |
+//! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
+//! | `metrics` | Prometheus metrics, also pushed over OTLP |
+//! | `otlp` | the OpenTelemetry collector, and tracing |
+//! | `limits` | backpressure: open requests and unread responses |
+//! | `go_grpc` | grpc-go's header checks and error messages |
+//! | `convert` | from the store's responses to etcd's messages |
+//! | `status` | from errors to gRPC statuses |
+//! | `version` | the versions reported to clients |
+//! | `discovery` | a client for etcd's discovery protocol, to bootstrap through another cluster |
 
 mod access;
 mod admission;
@@ -38,6 +56,7 @@ mod convert;
 mod discovery;
 mod gateway;
 mod go_grpc;
+mod limits;
 mod metrics;
 mod options;
 mod otlp;
@@ -45,13 +64,16 @@ mod pages;
 mod router;
 mod service;
 mod status;
+mod version;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service::Client;
 use raft_net::listener::ConnectionLimit;
 use raft_net::socket::ListenAddress;
+use raft_replica::OwnedRuntime;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -59,8 +81,9 @@ use tokio_util::task::TaskTracker;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use kv_service::Client;
-use raft_replica::OwnedRuntime;
+use auth::Authenticator;
+use connection::ConnectionHandler;
+use router::Routers;
 
 pub use auth::{Jwt, JwtError};
 pub use discovery::{DiscoveryError, DiscoveryService};
@@ -68,18 +91,7 @@ pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces};
 pub use raft_net::listener::Listener;
-
-use auth::Authenticator;
-use connection::ConnectionHandler;
-use router::Routers;
-
-/// The version of etcd's API that is served. Clients use it to decide which requests they may send,
-/// so it stays at 3.6 until everything that 3.7 added is implemented.
-pub const API_VERSION: &str = "3.6.0";
-/// [`API_VERSION`] without the patch version, for metrics.
-const CLUSTER_VERSION: &str = "3.6";
-/// The version of Balsa.
-pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
+pub use version::{API_VERSION, BALSA_VERSION};
 
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -126,7 +138,8 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
-        let authenticator = Authenticator::new(client.clone(), options, &metrics);
+        let (jwt, audit_log) = (options.jwt.clone(), options.audit_log.as_deref());
+        let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
         let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-api")
@@ -160,7 +173,7 @@ impl Server {
             }
         }
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
-            server.spawn(otlp::push_metrics(collector, interval, Arc::clone(&metrics), client));
+            server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));
         }
         server.spawn(keep_metrics_small(metrics));
         Ok(server)
@@ -213,15 +226,5 @@ async fn keep_metrics_small(metrics: Arc<Metrics>) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
         metrics.upkeep();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_cluster_version_is_that_of_the_api() {
-        assert_eq!(API_VERSION.rsplit_once('.').map(|(level, _)| level), Some(CLUSTER_VERSION));
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raft_net::listener::Listener;
 
-use crate::admission::RequestLimits;
 use crate::auth::Jwt;
+use crate::limits::RequestLimits;
 use crate::otlp::Collector;
 
 /// The file descriptors reserved for the node, whatever the size of its state: 512 for the state,

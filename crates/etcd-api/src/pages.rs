@@ -8,13 +8,11 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::routing::any;
 use http::{HeaderValue, Method, Response, StatusCode, header};
-use kv_statemachine::{KeyRange, RangeRequest};
+use kv_service::{Client, Consistency, Error};
+use kv_statemachine::{AlarmKind, KeyRange, RangeRequest};
 
 use crate::metrics::Metrics;
-use kv_service::Client;
-use kv_service::Consistency;
-use kv_service::Error;
-use kv_statemachine::AlarmKind;
+use crate::version;
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -55,11 +53,7 @@ async fn version(method: Method) -> Response<Body> {
     if method != Method::GET {
         return not_allowed();
     }
-    let (api, own) = (crate::API_VERSION, crate::BALSA_VERSION);
-    let body = format!(
-        r#"{{"etcdserver":"{api}","etcdcluster":"{api}","storage":"{api}","balsa":"{own}"}}"#
-    );
-    page(StatusCode::OK, JSON, body)
+    page(StatusCode::OK, JSON, version::json())
 }
 
 async fn metrics(State(pages): State<Pages>, method: Method) -> Response<Body> {

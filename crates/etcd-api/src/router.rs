@@ -9,6 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn_with_state;
 use http::{Request, Response, header};
+use kv_service::Client;
 use proto::balsa::monitor::v1::monitor_server::MonitorServer;
 use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server::ClusterServer;
@@ -25,9 +26,10 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use tower_service::Service;
 
 use crate::access::{self, Access};
-use crate::admission::{Admission, RequestBody, RequestLimits};
+use crate::admission::{Admission, RequestBody};
 use crate::auth::Authenticator;
 use crate::go_grpc::unknown_method;
+use crate::limits::RequestLimits;
 use crate::metrics::{Counted, Metrics};
 use crate::options::Options;
 use crate::service::{
@@ -35,7 +37,6 @@ use crate::service::{
     MonitorService, WatchService,
 };
 use crate::{gateway, pages, status};
-use kv_service::Client;
 
 /// One router for each kind of listener.
 pub struct Routers {

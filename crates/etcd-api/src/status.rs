@@ -1,25 +1,21 @@
 //! Converts errors to gRPC statuses. Codes and messages match etcd's: clients match on the message,
 //! and retry depending on the code.
 
-use std::borrow::Borrow;
-
-use kv_statemachine::KvError;
-use tonic::{Code, Status};
-
 use kv_service::Error;
+use kv_statemachine::KvError;
 use kv_statemachine::auth::AuthError;
 use raft_net::ChangeRejection;
+use tonic::{Code, Status};
 
 /// The status for a store error.
-pub fn of_error(error: impl Borrow<Error>) -> Status {
-    let error = error.borrow();
-    Status::new(code(error), error.to_string())
+pub fn of_error(error: Error) -> Status {
+    Status::new(code(&error), error.to_string())
 }
 
 /// The status for an error in the `Lock` and `Election` services. The code is nearly always
 /// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
-pub fn of_lock_error(error: &Error) -> Status {
+pub fn of_lock_error(error: Error) -> Status {
     match error {
         Error::Stopped => of_error(error),
         _ => Status::unknown(error.to_string()),
@@ -43,12 +39,12 @@ pub fn no_leader() -> Status {
 
 /// The status for requests and streams that end because the node is stopping.
 pub fn stopped() -> Status {
-    of_error(&Error::Stopped)
+    of_error(Error::Stopped)
 }
 
 /// The status for a request over the limits.
 pub fn too_many_requests() -> Status {
-    of_error(&Error::TooManyRequests)
+    of_error(Error::TooManyRequests)
 }
 
 /// The status for a request whose deadline has passed.
@@ -71,7 +67,8 @@ pub fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
 }
 
-fn code(error: &Error) -> Code {
+/// The status code for a store error.
+pub fn code(error: &Error) -> Code {
     match error {
         Error::Request(error) => kv_code(*error),
         Error::TooLarge => Code::InvalidArgument,
@@ -248,7 +245,7 @@ mod tests {
             (Error::Members(ChangeRejection::Unhealthy), Code::Unavailable, "unhealthy cluster"),
         ];
         for (error, code, message) in expected {
-            let status = of_error(&error);
+            let status = of_error(error);
             assert_eq!(
                 (status.code(), status.message()),
                 (code, &*format!("etcdserver: {message}"))

@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
+use kv_service::Error;
+use kv_service::server::Auditor;
 use kv_statemachine::auth::Need;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
-use kv_service::Error;
-use kv_service::server::Auditor;
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);

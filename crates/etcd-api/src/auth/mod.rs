@@ -17,19 +17,18 @@ pub mod jwt;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{Extensions, HeaderValue, Request, header};
+use kv_service::server::{Identity, network};
+use kv_service::{Client, Error};
 use kv_statemachine::auth::{AuthError, Caller, Need};
 use tonic::Status;
 
-use super::metrics::Metrics;
-use super::options::Options;
-use super::status;
+use crate::metrics::Metrics;
+use crate::status;
 use audit::AuditLog;
-use kv_service::Client;
-use kv_service::Error;
-use kv_service::server::{Identity, network};
 
 pub use jwt::{Jwt, JwtError};
 
@@ -173,18 +172,13 @@ impl Authenticator {
     /// If the audit log cannot be opened.
     pub fn new(
         client: Client,
-        options: &Options,
+        jwt: Option<Jwt>,
+        audit_log: Option<&Path>,
         metrics: &Arc<Metrics>,
     ) -> std::io::Result<Authenticator> {
-        let audit = options.audit_log.as_ref().map(|path| AuditLog::open(path, metrics));
+        let audit = audit_log.map(|path| AuditLog::open(path, metrics));
         let (audit, metrics) = (audit.transpose()?.map(Arc::new), Arc::clone(metrics));
-        Ok(Authenticator {
-            client,
-            jwt: options.jwt.clone(),
-            audit,
-            metrics,
-            anonymous: Arc::default(),
-        })
+        Ok(Authenticator { client, jwt, audit, metrics, anonymous: Arc::default() })
     }
 
     /// Whether the call needs no authentication, check or audit record. Such a call is anonymous.
@@ -241,14 +235,13 @@ impl Authenticator {
             (Root, None) => client.check(&[Need::Root]).await,
         };
         let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
-        let status =
-            if is_lock { status::of_lock_error } else { |error: &Error| status::of_error(error) };
+        let status = if is_lock { status::of_lock_error } else { status::of_error };
         match (auditor, &checked) {
             (Some(auditor), Err(error)) => auditor.record(&[], "", Some(error)),
             (Some(auditor), Ok(())) if matches!(rule, Anybody | User | Root) => auditor.allow(),
             _ => {}
         }
-        checked.map_err(|error| status(&error))?;
+        checked.map_err(status)?;
         // Some rules admit a JWT whose login has ended. It must not get a user's limits.
         let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
         request.extensions_mut().insert(client);
@@ -322,7 +315,7 @@ impl Authenticator {
         if let Some(auditor) = auditor {
             auditor.record(&[], "", error);
         }
-        token.map_err(|error| status::of_error(&error))
+        token.map_err(status::of_error)
     }
 
     async fn issue_token(

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::admission::{OpenRequests, Overloaded, RequestLimits, RequestPermit};
+use crate::limits::{OpenRequests, Overloaded, RequestLimits, RequestPermit};
 use crate::status;
 
 /// Larger messages are converted without blocking other clients.

@@ -43,10 +43,10 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Status, Streaming};
 
-use super::admission::{OpenRequests, RenewalStreams, UnreadBytes, UnreadResponse};
-use super::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
-use super::go_grpc::parse_timeout;
-use super::options::Options;
+use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
+use crate::go_grpc::parse_timeout;
+use crate::limits::{OpenRequests, RenewalStreams, UnreadBytes, UnreadResponse};
+use crate::options::Options;
 use json::{JsonLimits, JsonMessages};
 
 /// JSON is longer than the message it encodes: base64 alone adds a third.

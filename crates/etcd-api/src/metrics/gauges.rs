@@ -4,27 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use raft_core::{NodeId, RoleName};
-use raft_net::grpc::PeerCounts;
-
-use super::{ClientBytes, Registry};
-use crate::admission::OpenRequests;
-use kv_service::FormatVersions;
-use kv_service::LeaseCounts;
-use kv_service::NodeStatus;
+use kv_service::{FormatVersions, LeaseCounts, NodeStatus};
 use kv_statemachine::Alarm;
 use kv_statemachine::watch::WatchCounts;
+use raft_core::{NodeId, RoleName};
+use raft_net::grpc::PeerCounts;
 use raft_net::tls::TlsStatus;
+
+use super::{ClientBytes, Registry};
+use crate::limits::OpenRequests;
 
 /// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
-    let api = ("server_version", crate::API_VERSION.to_owned());
+    let api = ("server_version", crate::version::API_VERSION.to_owned());
     let help = "The level of etcd's API that is served.";
     registry.gauge("etcd_server_version", help, &[api]).set(1);
-    let cluster = ("cluster_version", crate::CLUSTER_VERSION.to_owned());
+    let cluster = ("cluster_version", crate::version::CLUSTER_VERSION.to_owned());
     let help = "The level of etcd's API that all members serve.";
     registry.gauge("etcd_cluster_version", help, &[cluster]).set(1);
-    let own = ("version", crate::BALSA_VERSION.to_owned());
+    let own = ("version", crate::version::BALSA_VERSION.to_owned());
     registry.gauge("balsa_build_info", "Which version is running.", &[own]).set(1);
 }
 

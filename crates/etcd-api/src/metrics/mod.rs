@@ -3,6 +3,7 @@
 
 mod gauges;
 mod grpc;
+mod push;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,22 +12,22 @@ use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
+use kv_service::{Client, NodeStatus};
+use kv_statemachine::Alarm;
 use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
 use raft_core::{NodeId, StepDownReason};
-
-use super::admission::OpenRequests;
-use super::otlp::Traces;
-use kv_service::Client;
-use kv_service::NodeStatus;
-use kv_statemachine::Alarm;
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::tls::Tls;
 use raft_replica::{Observer, Span};
 
+use crate::limits::OpenRequests;
+use crate::otlp::Traces;
+
 pub use grpc::{Counted, Methods};
+pub use push::push_metrics;
 
 /// The gRPC traffic between clients and a node, in bytes.
 #[derive(Debug, Default)]
@@ -460,12 +461,10 @@ fn key(name: &'static str, labels: &[(&'static str, String)]) -> Key {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, RoleName, Round, Term};
-
-    use kv_service::Header;
-    use kv_service::LeaseCounts;
+    use kv_service::{Header, LeaseCounts};
     use kv_statemachine::AlarmKind;
     use kv_statemachine::watch::WatchCounts;
+    use raft_core::{Index, RoleName, Round, Term};
 
     use super::*;
 

@@ -3,13 +3,12 @@
 //! ```text
 //!   a client's call, with `traceparent` ─▶ Traces ◀─ spans of the replica
 //!                                            └─ a queue, a thread ─▶ the collector
-//!   Metrics ── read on a timer ────────────────────────────────────▶ the collector
+//!   Metrics ── `metrics::push`, on a timer ───────────────────────────▶ the collector
 //! ```
 //!
 //! Nothing blocks on the collector. If it is slow or down, spans and metrics are dropped, and the
 //! loss is logged.
 
-mod metrics;
 mod traces;
 
 use std::str::FromStr;
@@ -21,16 +20,15 @@ use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
 use tonic::transport::{Channel, Endpoint};
 
-use super::BALSA_VERSION;
+use crate::version::BALSA_VERSION;
 
-pub(super) use metrics::push_metrics;
 pub(super) use traces::CallSpan;
 pub use traces::Traces;
 
 /// How long the collector may take to accept a connection, or to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a whole export, including retries. [`TIMEOUT`] only covers the response headers.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(15);
+pub const EXPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A connection with exports in flight is pinged after this idle time, and closed if the ping is
 /// not acknowledged.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,14 +46,14 @@ pub struct Collector {
 
 impl Collector {
     /// A channel that connects lazily, and reconnects after failures.
-    fn connect(&self) -> Channel {
+    pub(crate) fn connect(&self) -> Channel {
         let endpoint = Endpoint::from(self.address.0.clone());
         let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
         endpoint.connect_timeout(TIMEOUT).timeout(TIMEOUT).connect_lazy()
     }
 
     /// This member's attributes, plus those in `OTEL_RESOURCE_ATTRIBUTES`.
-    fn resource(&self) -> Resource {
+    pub(crate) fn resource(&self) -> Resource {
         Resource::builder()
             .with_service_name(self.service.clone())
             .with_attribute(KeyValue::new("service.instance.id", self.instance.clone()))
@@ -84,7 +82,7 @@ impl FromStr for CollectorAddress {
 
 /// Logs when exports start to fail, and when they recover.
 #[derive(Debug)]
-struct FailureLog {
+pub struct FailureLog {
     /// `traces` or `metrics`.
     what: &'static str,
     address: Uri,
@@ -92,12 +90,12 @@ struct FailureLog {
 }
 
 impl FailureLog {
-    fn new(what: &'static str, collector: &Collector) -> FailureLog {
+    pub fn new(what: &'static str, collector: &Collector) -> FailureLog {
         FailureLog { what, address: collector.address.0.clone(), is_failing: false.into() }
     }
 
     /// Records the outcome of an export.
-    fn record(&self, error: Option<String>) {
+    pub fn record(&self, error: Option<String>) {
         let FailureLog { what, address, is_failing } = self;
         match (is_failing.swap(error.is_some(), Ordering::Relaxed), error) {
             (false, Some(error)) => {

@@ -24,12 +24,12 @@ use opentelemetry_sdk::trace::{
     SpanExporter,
 };
 use raft_net::TraceContext;
+use raft_replica::{Span, Trace};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
 use super::{Collector, EXPORT_TIMEOUT, FailureLog};
-use raft_replica::{Span, Trace};
 
 /// How many spans may be queued for the collector. Further spans are dropped.
 const QUEUE_SPANS: usize = 16_384;

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use kv_service::Error;
+use kv_statemachine::KeyRange;
+use kv_statemachine::auth::{AuthChange, AuthError, AuthStatus};
 use kv_statemachine::codec::auth::{permission_message, read_permission};
 use proto::etcdserverpb::{self as wire, auth_server::Auth};
 use tonic::{Request, Response, Status};
@@ -11,11 +14,6 @@ use tonic::{Request, Response, Status};
 use super::{Context, OnLearner};
 use crate::auth::{Authenticator, Remote};
 use crate::status;
-use kv_service::Error;
-use kv_statemachine::KeyRange;
-use kv_statemachine::auth::AuthChange;
-use kv_statemachine::auth::AuthError;
-use kv_statemachine::auth::AuthStatus;
 
 /// Logins, users and roles.
 pub struct AuthService {
@@ -37,7 +35,7 @@ impl AuthService {
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
         let context = self.context.admit(request, OnLearner::Reject)?;
-        context.client.change_auth(change).await.map_err(|error| context.write_error(&error))?;
+        context.client.change_auth(change).await.map_err(|error| context.write_error(error))?;
         Ok(self.header())
     }
 
@@ -177,7 +175,7 @@ impl Auth for AuthService {
     ) -> Answer<wire::AuthRoleGrantPermissionResponse> {
         let wire::AuthRoleGrantPermissionRequest { name: role, perm } = request.get_ref().clone();
         let permission =
-            read_permission(perm.as_ref()).map_err(|error| status::of_error(Error::from(error)))?;
+            read_permission(perm.as_ref()).map_err(|error| status::of_error(error.into()))?;
         let header =
             self.change(&request, AuthChange::GrantPermission { role, permission }).await?;
         Ok(Response::new(wire::AuthRoleGrantPermissionResponse { header }))

@@ -3,16 +3,14 @@
 //! `peer_ur_ls` is the generated name of the field `peerURLs`. Memberships have no revision, so the
 //! headers of all responses have revision 0.
 
+use kv_service::{Consistency, Error};
 use proto::etcdserverpb::{self as wire, cluster_server::Cluster};
 use raft_core::NodeId;
+use raft_net::MemberStatus;
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
-use crate::convert;
-use crate::status;
-use kv_service::Consistency;
-use kv_service::Error;
-use raft_net::MemberStatus;
+use crate::{convert, status};
 
 /// Lists and changes the members of the cluster.
 pub struct ClusterService {

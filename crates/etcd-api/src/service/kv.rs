@@ -1,14 +1,14 @@
 //! The service `etcdserverpb.KV`.
 
+use kv_service::Consistency;
 use kv_statemachine::codec::requests;
 use proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::{Request, Response, Status};
 
 use super::range_stream::Chunks;
 use super::{Context, OnLearner, range_stream};
-use crate::admission::UnreadBytes;
+use crate::limits::UnreadBytes;
 use crate::{convert, status};
-use kv_service::Consistency;
 
 /// Reads and writes keys.
 ///
@@ -68,7 +68,7 @@ impl Kv for KvService {
         let unread = UnreadBytes::of(request.extensions());
         let put = requests::put(request.into_inner());
         let answer = context.client.put_with(put).await;
-        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let answer = answer.map_err(|error| context.write_error(error))?;
         let header = context.header(answer.revision);
         Ok(context.respond(convert::put_response(answer, header), &unread))
     }
@@ -81,10 +81,10 @@ impl Kv for KvService {
         let unread = UnreadBytes::of(request.extensions());
         let delete = requests::delete_range(request.into_inner());
         let prepared = context.client.prepare_deletion(delete).await;
-        let prepared = prepared.map_err(|error| context.write_error(&error))?;
+        let prepared = prepared.map_err(|error| context.write_error(error))?;
         let permit = context.txn_permit(&unread, prepared.read_size).await?;
         let answer = context.client.execute_deletion(prepared).await;
-        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let answer = answer.map_err(|error| context.write_error(error))?;
         let header = context.header(answer.revision);
         let answer = convert::delete_range_response(answer, header);
         let response = context.respond(answer, &unread);
@@ -102,10 +102,10 @@ impl Kv for KvService {
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::of_kv_error)?;
         let prepared = context.client.prepare_txn(txn, consistency).await;
-        let prepared = prepared.map_err(|error| context.write_error(&error))?;
+        let prepared = prepared.map_err(|error| context.write_error(error))?;
         let permit = context.txn_permit(&unread, prepared.read_size).await?;
         let answer = context.client.execute_txn(prepared, permit).await;
-        let (answer, permit) = answer.map_err(|error| context.write_error(&error))?;
+        let (answer, permit) = answer.map_err(|error| context.write_error(error))?;
         let header = context.header(answer.revision);
         let response = context.respond(convert::txn_response(answer, header), &unread);
         drop(permit);
@@ -119,7 +119,7 @@ impl Kv for KvService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
         let answer = context.client.compact(revision, physical).await;
-        let answer = answer.map_err(|error| context.write_error(&error))?;
+        let answer = answer.map_err(|error| context.write_error(error))?;
         let header = Some(context.header(answer.revision));
         Ok(Response::new(wire::CompactionResponse { header }))
     }

@@ -13,7 +13,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Context, OnLearner};
-use crate::admission::{Overloaded, RenewalStreams, UnreadBytes};
+use crate::limits::{Overloaded, RenewalStreams, UnreadBytes};
 use crate::status;
 
 /// The maximum number of keep-alive streams across all connections.
@@ -52,7 +52,7 @@ impl Lease for LeaseService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let request = requests::grant_lease(request.get_ref());
         let granted = context.client.grant_lease_with(request).await;
-        let granted = granted.map_err(|error| context.write_error(&error))?;
+        let granted = granted.map_err(|error| context.write_error(error))?;
         context.metrics.count_lease(granted.ttl_seconds);
         Ok(Response::new(wire::LeaseGrantResponse {
             header: Some(context.header(granted.revision)),
@@ -68,7 +68,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let revoked = context.client.revoke_lease(request.get_ref().id).await;
-        let revision = revoked.map_err(|error| context.write_error(&error))?;
+        let revision = revoked.map_err(|error| context.write_error(error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
     }
 

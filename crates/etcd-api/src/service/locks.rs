@@ -1,6 +1,9 @@
 //! The services `v3lockpb.Lock` and `v3electionpb.Election`.
 
 use bytes::Bytes;
+use kv_service::Client;
+use kv_service::server::{LockKey, keys_below};
+use kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
 use proto::v3electionpb::{self as wire, election_server::Election};
 use proto::v3lockpb::{
     LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock,
@@ -13,11 +16,6 @@ use tonic::{Request, Response, Status};
 use super::{Context, OnLearner};
 use crate::convert;
 use crate::status::of_lock_error;
-use kv_service::Client;
-use kv_service::server::{LockKey, keys_below};
-use kv_statemachine::DeleteRangeRequest;
-use kv_statemachine::GrantLeaseRequest;
-use kv_statemachine::KeyRange;
 
 /// The TTL of the lease granted to a client that supplies none. As in etcd, it is never renewed.
 const TTL_SECONDS: i64 = 60;
@@ -41,7 +39,7 @@ async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
     }
     let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
     let granted = client.grant_lease_with(request).await;
-    Ok(granted.map_err(|error| of_lock_error(&error))?.lease)
+    Ok(granted.map_err(of_lock_error)?.lease)
 }
 
 #[tonic::async_trait]
@@ -54,7 +52,7 @@ impl Lock for LockService {
         let client = &context.client;
         let (lock_key, revision) = tokio::select! {
             acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
-                acquired.map_err(|error| of_lock_error(&error))?
+                acquired.map_err(of_lock_error)?
             }
             status = end => return Err(status),
         };
@@ -70,7 +68,7 @@ impl Lock for LockService {
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
         let deleted = context.client.delete_range(request).await;
-        let deleted = deleted.map_err(|error| of_lock_error(&error))?;
+        let deleted = deleted.map_err(of_lock_error)?;
         let header = Some(context.header(deleted.revision));
         Ok(Response::new(UnlockResponse { header }))
     }
@@ -97,7 +95,7 @@ impl Election for LockService {
         let lease = lease_or_new(&context.client, lease).await?;
         let (lock_key, _) = tokio::select! {
             acquired = context.client.acquire_lock(&name, lease, value) => {
-                acquired.map_err(|error| of_lock_error(&error))?
+                acquired.map_err(of_lock_error)?
             }
             status = end => return Err(status),
         };
@@ -116,7 +114,7 @@ impl Election for LockService {
         let (lock_key, lease) = lock_key_of(leader)?;
         let lease = lease_or_new(&context.client, lease).await?;
         let revision = context.client.set_value(&lock_key, lease, value).await;
-        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
+        let header = Some(context.header(revision.map_err(of_lock_error)?));
         Ok(Response::new(wire::ProclaimResponse { header }))
     }
 
@@ -126,7 +124,7 @@ impl Election for LockService {
     ) -> Result<Response<wire::LeaderResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
-        let (revision, elected) = elected.map_err(|error| of_lock_error(&error))?;
+        let (revision, elected) = elected.map_err(of_lock_error)?;
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(context.header(revision));
         Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
@@ -152,7 +150,7 @@ impl Election for LockService {
                             header: Some(context.header(revision)),
                             kv: Some(convert::key_value(elected)),
                         }),
-                        Err(error) => Err(of_lock_error(&error)),
+                        Err(error) => Err(of_lock_error(error)),
                     },
                 };
                 let is_last = answer.is_err();
@@ -172,7 +170,7 @@ impl Election for LockService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
         let revision = context.client.resign(&lock_key).await;
-        let header = Some(context.header(revision.map_err(|error| of_lock_error(&error))?));
+        let header = Some(context.header(revision.map_err(of_lock_error)?));
         Ok(Response::new(wire::ResignResponse { header }))
     }
 }

@@ -1,6 +1,8 @@
 //! The service `etcdserverpb.Maintenance`.
 
 use futures_util::stream;
+use kv_service::{Client, Consistency, Error, NodeStatus};
+use kv_statemachine::Alarm;
 use kv_statemachine::auth::Need;
 use kv_statemachine::backup::STORAGE_VERSION;
 use kv_statemachine::codec::requests;
@@ -12,11 +14,6 @@ use wire::alarm_request::AlarmAction;
 
 use super::{Context, OnLearner};
 use crate::{convert, status};
-use kv_service::Client;
-use kv_service::Consistency;
-use kv_service::Error;
-use kv_service::NodeStatus;
-use kv_statemachine::Alarm;
 
 /// The error in the status of a member that needs a snapshot which does not fit on its disk.
 const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
@@ -59,7 +56,7 @@ impl MaintenanceService {
             AlarmAction::Deactivate => client.clear_alarm(alarm).await,
             _ => client.raise_alarm(alarm).await.map(|()| true),
         };
-        let has_effect = has_effect.map_err(|error| self.context.write_error(&error))?;
+        let has_effect = has_effect.map_err(|error| self.context.write_error(error))?;
         Ok(has_effect.then_some(alarm).into_iter().collect())
     }
 
@@ -188,7 +185,7 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let errors = no_leader.into_iter().chain(alarms).chain(no_space).collect();
     wire::StatusResponse {
         header: Some(header),
-        version: crate::API_VERSION.to_owned(),
+        version: crate::version::API_VERSION.to_owned(),
         db_size: bytes(status.db_bytes),
         leader: status.leader.map_or(0, |leader| leader.0),
         raft_index: status.commit.0,
@@ -197,7 +194,7 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
         errors,
         db_size_in_use: bytes(status.db_bytes_in_use),
         is_learner: status.is_learner(),
-        storage_version: crate::API_VERSION.to_owned(),
+        storage_version: crate::version::API_VERSION.to_owned(),
         db_size_quota: quota(status),
         downgrade_info: Some(wire::DowngradeInfo::default()),
     }
@@ -205,11 +202,9 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, RoleName, Term};
-
-    use kv_service::Header;
-    use kv_service::LeaseCounts;
+    use kv_service::{Header, LeaseCounts};
     use kv_statemachine::AlarmKind;
+    use raft_core::{Index, RoleName, Term};
 
     use super::*;
 

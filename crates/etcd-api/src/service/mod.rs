@@ -15,24 +15,22 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_service::server::{Identity, ReadSize};
+use kv_service::{Client, Error, Header};
 use prost::Message;
 use proto::etcdserverpb::ResponseHeader;
 use raft_core::RoleName;
+use raft_replica::Leadership;
 use tokio::sync::watch::Receiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Overloaded, RequestLimits, UnreadBytes, UnreadResponse};
-use super::metrics::Metrics;
-use super::options::Options;
-use super::{convert, status};
-use kv_service::Client;
-use kv_service::Error;
-use kv_service::Header;
-use kv_service::server::{Identity, ReadSize};
-use raft_replica::Leadership;
+use crate::limits::{Overloaded, RequestLimits, UnreadBytes, UnreadResponse};
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::{convert, status};
 
 pub use auth::AuthService;
 pub use cluster::ClusterService;
@@ -176,7 +174,7 @@ impl Context {
         unread: &UnreadBytes,
     ) -> Result<OwnedSemaphorePermit, Status> {
         let permit = Arc::clone(permits).acquire_owned().await;
-        let permit = permit.map_err(|_closed| status::of_error(&Error::Stopped))?;
+        let permit = permit.map_err(|_closed| status::of_error(Error::Stopped))?;
         let open = self.metrics.open_requests();
         let checked = open.admit_large_answer(unread.get(), &self.limits);
         checked.map_err(|Overloaded| status::too_many_requests())?;
@@ -208,7 +206,7 @@ impl Context {
 
     /// The gRPC status for a failed write. Also counts a failed proposal, unless the write was
     /// executed or was certainly never proposed.
-    pub fn write_error(&self, error: &Error) -> Status {
+    pub fn write_error(&self, error: Error) -> Status {
         match error {
             Error::Request(_)
             | Error::TooLarge

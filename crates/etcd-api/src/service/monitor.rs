@@ -12,25 +12,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kv_service::{Client, Consistency, Error, NodeStatus};
 use kv_statemachine::auth::Need;
-use kv_statemachine::{KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use prost::Message;
 use proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use raft_core::{NodeId, RoleName};
+use raft_net::MemberStatus;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
-use crate::BALSA_VERSION;
 use crate::metrics::{Durations, Metrics};
 use crate::status;
-use kv_service::Client;
-use kv_service::Consistency;
-use kv_service::Error;
-use kv_service::NodeStatus;
-use kv_statemachine::Alarm;
-use raft_net::MemberStatus;
+use crate::version::BALSA_VERSION;
 
 /// How long another member may take to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use kv_service::Consistency;
 use kv_statemachine::codec::requests;
 use kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
 use proto::etcdserverpb as wire;
@@ -21,9 +22,8 @@ use tonic::codegen::tokio_stream::StreamExt as _;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
 use super::Context;
-use crate::admission::{UnreadBytes, UnreadResponse};
+use crate::limits::{UnreadBytes, UnreadResponse};
 use crate::{convert, status};
-use kv_service::Consistency;
 
 /// The number of keys in the first chunk.
 const FIRST_KEYS: i64 = 10;

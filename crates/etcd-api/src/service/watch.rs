@@ -5,6 +5,9 @@ use std::pin::Pin;
 use std::task::{self, Poll};
 use std::time::Duration;
 
+use kv_service::Error;
+use kv_service::server::{NodeWatchStream, StreamItem};
+use kv_statemachine::auth::AuthError;
 use kv_statemachine::codec::requests;
 use kv_statemachine::watch::WatchUpdate;
 use prost::Message;
@@ -17,9 +20,6 @@ use wire::watch_request::RequestUnion;
 
 use super::{Context, OnLearner, StreamEnd};
 use crate::{convert, status};
-use kv_service::Error;
-use kv_service::server::{NodeWatchStream, StreamItem};
-use kv_statemachine::auth::AuthError;
 
 /// The id in answers that are not about a single watcher.
 const NO_WATCHER: i64 = -1;
@@ -217,7 +217,7 @@ impl Answers {
 /// As in etcd, auth errors are formatted like a Go gRPC status. Clients compare the text.
 fn cancel_reason(error: &Error) -> String {
     match error.auth() {
-        Some(_) => format!("rpc error: code = {:?} desc = {error}", status::of_error(error).code()),
+        Some(_) => format!("rpc error: code = {:?} desc = {error}", status::code(error)),
         None => error.to_string(),
     }
 }

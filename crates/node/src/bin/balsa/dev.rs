@@ -14,9 +14,8 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::EXIT_FAILURE;
 use crate::flags::DevSettings;
-use crate::serve::READY;
+use crate::serve::{EXIT_FAILURE, READY};
 
 /// How often to check the children.
 const POLL: Duration = Duration::from_millis(50);

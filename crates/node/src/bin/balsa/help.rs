@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 use balsa::FORMAT_VERSION;
 use balsa::api::{API_VERSION, BALSA_VERSION};
 
-use crate::flags::{DevSettings, describe, describe_all};
+use crate::flags::DevSettings;
+use crate::flags::table::{describe, describe_all};
 
 /// Whether this build can keep the state on disk.
 pub const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");

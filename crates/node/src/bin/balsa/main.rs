@@ -17,9 +17,11 @@ mod serve;
 
 use std::process::ExitCode;
 
-use flags::{DevSettings, FlagError, Task};
 use mimalloc::MiMalloc;
+
+use flags::{DevSettings, FlagError, Task};
 use restore::RestoreSettings;
+use serve::EXIT_FAILURE;
 
 /// Many threads allocate small objects for requests. The system allocator took 10 % of a write's
 /// CPU time; mimalloc takes half of that.
@@ -28,8 +30,6 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The exit code for an invalid command line.
 const EXIT_USAGE: u8 = 2;
-/// The exit code if the node fails to start, or stops unexpectedly.
-const EXIT_FAILURE: u8 = 1;
 
 fn main() -> ExitCode {
     let mut line = std::env::args().skip(1).peekable();

@@ -1,14 +1,13 @@
 //! Runs a node until a signal stops it.
 
-use std::env;
 use std::future::pending;
-use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{env, io};
 
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
 use balsa::replica::Ending;
@@ -20,10 +19,12 @@ use raft_driver::Fatal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::flags::{ClusterState, Settings, Sockets};
-use crate::{EXIT_FAILURE, discovery, help, ignored};
+use crate::{discovery, help, ignored};
 
 /// The log message when the node serves reads and writes.
 pub const READY: &str = "ready to serve client requests";
+/// The exit code if the node fails to start, or stops unexpectedly.
+pub const EXIT_FAILURE: u8 = 1;
 /// The exit code after a disk failure: `EX_IOERR`.
 const EXIT_DISK: u8 = 74;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use super::table::{Flag, Kind, implemented};
-use super::{FlagError, describe, parse_args};
+use super::args::{FlagError, parse_args};
+use super::table::{Flag, Kind, describe, implemented};
 
 /// The distance between the ports of two nodes.
 const PORT_DISTANCE: u16 = 10;

@@ -5,7 +5,7 @@ use balsa::api::DiscoveryService;
 use raft_net::PeerAddress;
 use raft_net::srv::Domain;
 
-use super::FlagError;
+use super::args::FlagError;
 use super::tls::{cert_files, path};
 use super::values::Values;
 

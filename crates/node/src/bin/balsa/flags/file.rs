@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::FlagError;
+use super::args::FlagError;
 use super::table::{FLAGS, Kind, find};
 
 /// The TLS sections, each with the name of its port.

@@ -11,7 +11,7 @@ use balsa::{
 };
 use raft_driver::request::MAX_COMMAND_BYTES;
 
-use super::FlagError;
+use super::args::FlagError;
 use super::discovery::Discovery;
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};

@@ -467,6 +467,21 @@ pub fn find(flags: &'static [Flag], name: &str) -> Option<&'static Flag> {
     named(name).or_else(|| named(name.strip_prefix(EXPERIMENTAL)?))
 }
 
+/// The name, description and default of each implemented node flag.
+pub fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    describe(FLAGS)
+}
+
+/// The name, description and default of each implemented flag in `flags`.
+pub fn describe(
+    flags: &'static [Flag],
+) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    flags.iter().filter_map(|flag| match flag.role {
+        Role::Implemented(what) => Some((flag.name, what, flag.default)),
+        Role::NoEffect | Role::Ignored(_) | Role::Missing(_) => None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ use balsa::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
 use raft_storage::files::OsFiles;
 use rcgen::{CertificateParams, DnType, KeyPair};
 
-use super::FlagError;
+use super::args::FlagError;
 use super::values::{Url, Values};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);

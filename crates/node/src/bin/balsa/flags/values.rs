@@ -8,7 +8,7 @@ use std::time::Duration;
 use balsa::ListenAddress;
 use raft_net::socket::host_of_unix_socket;
 
-use super::FlagError;
+use super::args::FlagError;
 use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};
 
 /// The values that are set, and the defaults of the others.

@@ -8,6 +8,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use kv_service::Client;
 use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_client::MetricsServiceClient;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value};
@@ -20,9 +21,8 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use tokio::time::{MissedTickBehavior, timeout};
 use tonic::Status;
 
-use super::{Collector, EXPORT_TIMEOUT, FailureLog};
-use crate::Metrics;
-use kv_service::Client;
+use super::Metrics;
+use crate::otlp::{Collector, EXPORT_TIMEOUT, FailureLog};
 
 /// Pushes all metrics every `interval`. Never returns.
 pub async fn push_metrics(
