@@ -133,7 +133,10 @@ async fn the_log_has_a_console_format_several_outputs_and_a_level() {
     until("it serves", async || node.listens().await).await;
     node.stop().await;
     let log = node.log();
-    assert_eq!(log.lines().count(), 1, "only warnings are asked for: {log}");
+    let (development, others): (Vec<_>, Vec<_>) =
+        log.lines().partition(|line| line.contains("this is a development build"));
+    assert_eq!(development.len(), usize::from(cfg!(debug_assertions)), "{log}");
+    assert_eq!(others.len(), 1, "only warnings are asked for: {log}");
 }
 
 #[tokio::test]

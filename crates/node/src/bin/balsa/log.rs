@@ -1,7 +1,7 @@
 //! Logging: one line per event, in etcd's format, so that existing tools can parse it.
 //!
 //! ```text
-//! {"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/launch.rs:155","msg":"node
+//! {"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"start/mod.rs:155","msg":"node
 //! opened","name":"n1"}
 //! ```
 //!
@@ -351,7 +351,7 @@ mod tests {
         Line {
             level: "info",
             time: "2026-01-02T03:04:05.678901Z".to_owned(),
-            caller: "node/launch.rs:155".to_owned(),
+            caller: "start/mod.rs:155".to_owned(),
             message: "node \"opened\"".to_owned(),
             fields: vec![("name", "n1".into()), ("applied", 7.into()), ("why", "a b".into())],
         }
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn json_lines_have_the_format_of_etcd() {
         let expected = concat!(
-            r#"{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/launch.rs:155","#,
+            r#"{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"start/mod.rs:155","#,
             r#""msg":"node \"opened\"","name":"n1","applied":7,"why":"a b"}"#,
             "\n"
         );
@@ -369,7 +369,7 @@ mod tests {
 
     #[test]
     fn console_lines_are_readable() {
-        let expected = "2026-01-02T03:04:05.678901Z\tinfo\tnode/launch.rs:155\tnode \"opened\"\
+        let expected = "2026-01-02T03:04:05.678901Z\tinfo\tstart/mod.rs:155\tnode \"opened\"\
                         \tname=n1\tapplied=7\twhy=\"a b\"\n";
         assert_eq!(line().console(), expected);
     }

@@ -1,7 +1,6 @@
 //! Runs a node until a signal stops it.
 
 use std::future::pending;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::process::ExitCode;
@@ -140,8 +139,13 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     Ok(stop_in_time(stopping, &mut stop).await)
 }
 
-/// Logs the build, and whether the state is on disk or in memory.
+/// Warns about a development build. Logs the build, and whether the state is on disk or in memory.
 fn log_build(settings: &Settings) {
+    if cfg!(debug_assertions) {
+        tracing::warn!(
+            "this is a development build, not for production or benchmarks; use `make build`"
+        );
+    }
     let build = help::BUILD;
     if help::HAS_ROCKSDB && !settings.state_in_memory {
         tracing::info!(build, "the state is kept on disk and may be larger than memory");
@@ -418,7 +422,7 @@ pub fn notify_systemd(state: &str) {
 /// A path that begins with `@` is a name in the abstract namespace.
 fn send_to_systemd(path: &[u8], state: &str) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => abstract_address(name)?,
         None => {
             let path = std::str::from_utf8(path).map_err(io::Error::other)?;
             SocketAddr::from_pathname(path)?
@@ -426,6 +430,16 @@ fn send_to_systemd(path: &[u8], state: &str) -> io::Result<()> {
     };
     UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address)?;
     Ok(())
+}
+
+#[cfg(target_os = "linux")]
+fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
+    std::os::linux::net::SocketAddrExt::from_abstract_name(name)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn abstract_address(_name: &[u8]) -> io::Result<SocketAddr> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "abstract socket names require Linux"))
 }
 
 #[cfg(test)]
@@ -448,10 +462,11 @@ mod tests {
         assert_eq!(received(&socket), b"READY=1");
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn systemd_is_notified_at_an_abstract_name() {
         let name = format!("balsa-test-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(&name).expect("a name");
+        let address = abstract_address(name.as_bytes()).expect("a name");
         let socket = UnixDatagram::bind_addr(&address).expect("the name is free");
         send_to_systemd(format!("@{name}").as_bytes(), "STOPPING=1").expect("the socket is open");
         assert_eq!(received(&socket), b"STOPPING=1");
