@@ -38,7 +38,8 @@ use crate::metrics::ClientBytes;
 use crate::{go_grpc, status};
 
 /// A boxed response future.
-type Responding = Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, Infallible>> + Send>>;
+type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, Infallible>> + Send>>;
 
 /// The path of the lease keep-alive stream.
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -76,7 +77,7 @@ impl<S> Admission<S> {
     fn admit(&self, request: &Request<HttpBody>) -> Result<Option<Arc<RequestPermit>>, Overloaded> {
         let limits = self.limits.as_ref().filter(|_| request.uri().path() != KEEP_ALIVE);
         let Some((open, limits)) = limits else { return Ok(None) };
-        open.admit_answer(UnreadBytes::of(request.extensions()).get(), limits)?;
+        open.admit_response(UnreadBytes::of(request.extensions()).get(), limits)?;
         RequestPermit::acquire(open, *limits).map(Some)
     }
 }
@@ -93,7 +94,7 @@ where
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
-    type Future = Responding;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
@@ -110,7 +111,7 @@ where
         let (uri, message_bytes) = (request.uri().clone(), self.message_bytes);
         let (received, bytes) = (Arc::clone(&self.bytes), Arc::clone(&self.bytes));
         let request = request.map(|body| RequestBody::new(body, received, permit.clone()));
-        let answer = match self.authenticator.ignores(&request) {
+        let call = match self.authenticator.ignores(&request) {
             true => Either::Left(self.inner.call(request)),
             false => {
                 let (inner, authenticator) = (self.inner.clone(), Arc::clone(&self.authenticator));
@@ -121,8 +122,8 @@ where
             let mut deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
             let mut response = tokio::select! {
                 biased;
-                response = answer => response?,
-                () = passed(&mut deadline) => {
+                response = call => response?,
+                () = expired(&mut deadline) => {
                     let response = status::deadline_exceeded().into_http();
                     return Ok(response.map(|()| ResponseBody::empty()));
                 }
@@ -163,14 +164,14 @@ where
 }
 
 /// Waits for the deadline, or forever if there is none.
-async fn passed(deadline: &mut Option<Pin<Box<Sleep>>>) {
+async fn expired(deadline: &mut Option<Pin<Box<Sleep>>>) {
     match deadline {
         Some(deadline) => deadline.await,
         None => std::future::pending().await,
     }
 }
 
-fn reject(rejection: Status, http: StatusCode) -> Responding {
+fn reject(rejection: Status, http: StatusCode) -> ResponseFuture {
     let mut response = rejection.into_http().map(|()| ResponseBody::empty());
     *response.status_mut() = http;
     Box::pin(std::future::ready(Ok(response)))
@@ -220,7 +221,7 @@ impl RequestBody {
         self.bytes_left = max_bytes as u64;
     }
 
-    fn is_too_late(&mut self, context: &mut Context<'_>) -> bool {
+    fn has_timed_out(&mut self, context: &mut Context<'_>) -> bool {
         let Some(permit) = &self.permit else { return false };
         let timeout = permit.send_timeout();
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
@@ -238,7 +239,7 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = match Pin::new(&mut self.inner).poll_frame(context) {
             Poll::Ready(frame) => frame,
-            Poll::Pending if self.is_too_late(context) => {
+            Poll::Pending if self.has_timed_out(context) => {
                 return Poll::Ready(Some(Err(status::sent_too_slowly().into())));
             }
             Poll::Pending => return Poll::Pending,
@@ -338,7 +339,7 @@ mod tests {
         ["four", "more"].into_iter().for_each(|text| client.send(Ok(text.into())).unwrap());
         tokio::time::timeout(Duration::from_secs(30), client.closed())
             .await
-            .expect("it is dropped");
+            .expect("the body is dropped in time");
         let mut chunks = HttpBody::new(body).into_data_stream();
         assert_eq!(chunks.next().await.unwrap().unwrap(), "four");
         assert!(chunks.next().await.unwrap().is_err());

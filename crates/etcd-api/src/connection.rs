@@ -335,8 +335,8 @@ impl PingLimit {
 
     /// Call this for all bytes written to the client.
     pub fn on_write(&mut self, bytes: &[u8]) {
-        let is_answer = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
-        if !bytes.chunks(PONG_BYTES).all(is_answer) {
+        let is_ack = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
+        if !bytes.chunks(PONG_BYTES).all(is_ack) {
             return self.reset();
         }
         let now = Instant::now();
@@ -467,32 +467,32 @@ mod tests {
             let mut writer = ClientStream::new(writer, Duration::ZERO);
             let mut left = &sent[..];
             for size in sizes.iter().cycle().take(20 * sizes.len()) {
-                let (piece, rest) = left.split_at(*size);
-                writer.write_all(piece).await.expect("the reader is open");
+                let (chunk, rest) = left.split_at(*size);
+                writer.write_all(chunk).await.expect("the reader is open");
                 writer.flush().await.expect("the reader is open");
                 left = rest;
             }
             writer.shutdown().await.expect("the reader is open");
         });
         let mut received = Vec::new();
-        reader.read_to_end(&mut received).await.expect("it ends");
-        writing.await.expect("it does not panic");
+        reader.read_to_end(&mut received).await.expect("read to the end");
+        writing.await.expect("join the task");
         assert!(received == expected);
     }
 
     #[tokio::test]
     async fn a_client_that_pings_too_often_gets_the_reason() {
-        let answer = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
+        let ack = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
         let (mut client, server) = duplex(4096);
         let mut server = ClientStream::new(server, Duration::from_secs(3600));
         for _ in 0..4 {
-            server.write_all(&answer).await.expect("it is buffered");
+            server.write_all(&ack).await.expect("buffer the write");
         }
         server.shutdown().await.expect_err("the client pings too often");
         drop(server);
         let mut received = Vec::new();
-        client.read_to_end(&mut received).await.expect("it ends");
-        assert_eq!(received, [&answer.repeat(4), TOO_MANY_PINGS].concat());
+        client.read_to_end(&mut received).await.expect("read to the end");
+        assert_eq!(received, [&ack.repeat(4), TOO_MANY_PINGS].concat());
     }
 
     #[tokio::test]
@@ -514,7 +514,7 @@ mod tests {
         client.read_exact(&mut received).await.expect("the data arrives without a request");
         assert_eq!(&received, b"welcome");
         drop(client);
-        serving.await.expect("it does not panic").expect("the end is no error");
+        serving.await.expect("join the task").expect("the end is no error");
     }
 
     const PONG: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];

@@ -27,8 +27,8 @@ use tonic::{Code, Request, Response, Status};
 /// How often to poll while members are missing.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The initial and maximum backoff after all endpoints have failed.
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(16);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
 /// A discovery service, and the cluster to bootstrap through it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,16 +63,16 @@ pub enum DiscoveryError {
     Full(usize),
     /// The only initial member had already registered before this start.
     #[error(
-        "discovery: this member has founded a cluster with this token before, but its data directory \
-         is empty. It would found a second one with the same id. To join the first, add the member \
-         again (kvctl member add). For a new cluster, use a new token"
+        "discovery: this member has already bootstrapped a cluster with this token, but its data \
+         directory is empty. It would bootstrap a second one with the same id. To join the first, \
+         add the member again (kvctl member add). For a new cluster, use a new token"
     )]
     BootstrappedBefore,
     /// Two registrations use the same member name.
     #[error(
         "discovery: the member {name} is registered with other peer URLs, at {key}. Give each \
-         member its own name. If those URLs are wrong and no cluster was founded, delete that key. \
-         Or use a new token for all members"
+         member its own name. If those URLs are wrong and no cluster was bootstrapped, delete \
+         that key. Or use a new token for all members"
     )]
     DuplicateName {
         /// The name.
@@ -81,7 +81,7 @@ pub enum DiscoveryError {
         key: String,
     },
     /// The service rejected the credentials.
-    #[error("discovery: the login is rejected: {0}")]
+    #[error("discovery: login failed: {0}")]
     Login(String),
 }
 
@@ -102,14 +102,14 @@ impl DiscoveryService {
         let limit = self.dial_timeout;
         let options =
             Options { tls, connect_timeout: limit, handshake_timeout: limit, ..Options::default() };
-        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut has_sent_own = false;
         loop {
             for endpoint in &self.endpoints {
                 match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
                     Ok(others) => return Ok(others),
-                    Err(Failure::Final(error)) => return Err(error),
-                    Err(Failure::Passing(error)) => {
+                    Err(Failure::Permanent(error)) => return Err(error),
+                    Err(Failure::Transient(error)) => {
                         let endpoint = endpoint.url();
                         tracing::warn!(endpoint, error, "retry connecting to discovery service");
                     }
@@ -127,7 +127,7 @@ impl DiscoveryService {
         peer_urls: &[String],
         has_sent_own: &mut bool,
     ) -> Result<Vec<Vec<String>>, Failure> {
-        let channel = connect_as_client(endpoint, options).await.map_err(passing)?;
+        let channel = connect_as_client(endpoint, options).await.map_err(transient)?;
         let mut session = Session { channel, token: None, limit: self.request_timeout };
         if let Some((user, password)) = &self.user {
             session.log_in(user, password).await?;
@@ -167,25 +167,25 @@ impl DiscoveryService {
 /// Why an attempt failed.
 enum Failure {
     /// A retry would have the same result.
-    Final(DiscoveryError),
+    Permanent(DiscoveryError),
     /// A retry may succeed.
-    Passing(String),
+    Transient(String),
 }
 
 impl From<DiscoveryError> for Failure {
     fn from(error: DiscoveryError) -> Failure {
-        Failure::Final(error)
+        Failure::Permanent(error)
     }
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Failure {
-        Failure::Passing(format!("{:?}: {}", status.code(), status.message()))
+        Failure::Transient(format!("{:?}: {}", status.code(), status.message()))
     }
 }
 
-fn passing(error: impl ToString) -> Failure {
-    Failure::Passing(error.to_string())
+fn transient(error: impl ToString) -> Failure {
+    Failure::Transient(error.to_string())
 }
 
 /// A connection to the service.
@@ -200,8 +200,8 @@ struct Session {
 impl Session {
     async fn log_in(&mut self, name: &str, password: &str) -> Result<(), Failure> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-        match self.answer(AuthClient::new(self.channel.clone()).authenticate(request)).await {
-            Ok(answer) => self.token = Some(answer.token.parse().map_err(passing)?),
+        match self.call(AuthClient::new(self.channel.clone()).authenticate(request)).await {
+            Ok(response) => self.token = Some(response.token.parse().map_err(transient)?),
             // Authentication is not enabled.
             Err(status) if status.code() == Code::FailedPrecondition => {}
             Err(status) if status.code() == Code::InvalidArgument => {
@@ -215,13 +215,13 @@ impl Session {
     async fn range(&self, key: &str, end: &str) -> Result<Vec<KeyValue>, Status> {
         let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
         let request = self.request(RangeRequest { key, range_end, ..RangeRequest::default() });
-        Ok(self.answer(KvClient::new(self.channel.clone()).range(request)).await?.kvs)
+        Ok(self.call(KvClient::new(self.channel.clone()).range(request)).await?.kvs)
     }
 
     async fn put(&self, key: &str, value: String) -> Result<(), Status> {
         let (key, value) = (key.to_owned().into(), value.into());
         let request = self.request(PutRequest { key, value, ..PutRequest::default() });
-        self.answer(KvClient::new(self.channel.clone()).put(request)).await.map(drop)
+        self.call(KvClient::new(self.channel.clone()).put(request)).await.map(drop)
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
@@ -232,11 +232,11 @@ impl Session {
         request
     }
 
-    async fn answer<T>(
+    async fn call<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let late = |_| Status::deadline_exceeded(format!("no answer within {:?}", self.limit));
+        let late = |_| Status::deadline_exceeded(format!("no response within {:?}", self.limit));
         timeout(self.limit, call).await.map_err(late)?.map(Response::into_inner)
     }
 }
@@ -252,8 +252,8 @@ fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> 
 /// corrected would count as two initial members, one of which never runs.
 fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
     let prefix = format!("{name}=");
-    let namesakes = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
-    match namesakes.min_by_key(|member| member.create_revision) {
+    let same_name = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
+    match same_name.min_by_key(|member| member.create_revision) {
         Some(first) if first.key != own_key.as_bytes() => Err(DiscoveryError::DuplicateName {
             name: name.to_owned(),
             key: String::from_utf8_lossy(&first.key).into_owned(),

@@ -207,7 +207,7 @@ mod tests {
     fn rejected(name: &'static str, value: &'static str) -> (StatusCode, Code, String) {
         let request = Request::post("/a/b").header(header::CONTENT_TYPE, "application/grpc");
         let mut request = request.body(()).expect("the request is valid");
-        request.headers_mut().insert(name, value.parse().expect("a header's value"));
+        request.headers_mut().insert(name, value.parse().expect("parse the header value"));
         let rejection = check_head(&request).expect_err("it is rejected");
         (rejection.http, rejection.status.code(), rejection.status.message().to_owned())
     }
@@ -218,7 +218,7 @@ mod tests {
             let request = Request::post("/a/b").header("content-type", kind);
             let request = request.header("grpc-timeout", "3S").header("x-bin", "YWI=");
             let limit = check_head(&request.body(()).expect("the request is valid"));
-            assert_eq!(limit.expect("it passes"), Some(Duration::from_secs(3)));
+            assert_eq!(limit.expect("the headers are accepted"), Some(Duration::from_secs(3)));
         }
     }
 
@@ -273,7 +273,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         status.add_header(&mut headers).expect("the status fits into headers");
         reword_status(&mut headers, "/a.B/C", 20);
-        let status = Status::from_header_map(&headers).expect("it has a status");
+        let status = Status::from_header_map(&headers).expect("the headers carry a gRPC status");
         (status.code(), status.message().to_owned())
     }
 

@@ -115,10 +115,10 @@ pub struct Server {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The runtime's threads could not be spawned.
-    #[error("threads for clients cannot be started: {0}; raise the limit of threads")]
+    #[error("cannot start the API threads: {0}; raise the thread limit")]
     Threads(io::Error),
     /// A socket cannot be used.
-    #[error("the socket for clients cannot be used: {0}")]
+    #[error("cannot use the client socket: {0}")]
     Socket(io::Error),
     /// The audit log cannot be opened.
     #[error("the audit log cannot be written: {0}")]
@@ -175,7 +175,7 @@ impl Server {
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
             server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));
         }
-        server.spawn(keep_metrics_small(metrics));
+        server.spawn(run_metrics_upkeep(metrics));
         Ok(server)
     }
 
@@ -191,7 +191,10 @@ impl Server {
         self.stop.cancel();
         self.tasks.close();
         if timeout(self.drain_timeout, self.tasks.wait()).await.is_err() {
-            tracing::warn!(open = self.tasks.len(), "connections cut that did not end in time");
+            tracing::warn!(
+                open = self.tasks.len(),
+                "closing connections that did not drain in time"
+            );
         }
         self.runtime.end().await;
     }
@@ -222,7 +225,7 @@ impl Server {
     }
 }
 
-async fn keep_metrics_small(metrics: Arc<Metrics>) {
+async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
         metrics.upkeep();

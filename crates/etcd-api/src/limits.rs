@@ -21,10 +21,10 @@ pub struct RequestLimits {
     pub small_bytes: u64,
     /// How long a client may take to send a whole request.
     pub send_timeout: Duration,
-    /// If a connection has this many bytes of unread answers, its requests are rejected.
+    /// A connection's requests are rejected while it has this many bytes of unread responses.
     pub unread_bytes: u64,
-    /// If all connections together have this many bytes of unread answers, requests are rejected on
-    /// each connection that has unread answers.
+    /// If all connections together have this many bytes of unread responses, requests are rejected
+    /// on every connection that has any.
     pub all_unread_bytes: u64,
 }
 
@@ -67,7 +67,7 @@ impl OpenRequests {
     /// # Errors
     ///
     /// If the connection is at its limit, or has unread responses while the node is at its limit.
-    pub fn admit_answer(&self, unread: u64, limits: &RequestLimits) -> Result<(), Overloaded> {
+    pub fn admit_response(&self, unread: u64, limits: &RequestLimits) -> Result<(), Overloaded> {
         let is_total_reached = unread > 0 && self.unread_bytes() >= limits.all_unread_bytes;
         self.reject_if(unread >= limits.unread_bytes || is_total_reached)
     }
@@ -77,7 +77,7 @@ impl OpenRequests {
     /// # Errors
     ///
     /// If the connection or the node is at its limit, even if this connection has nothing unread.
-    pub fn admit_large_answer(
+    pub fn admit_large_response(
         &self,
         unread: u64,
         limits: &RequestLimits,
@@ -209,7 +209,7 @@ pub struct UnreadResponse {
 }
 
 impl UnreadResponse {
-    /// Counts an answer of this size.
+    /// Counts a response of this size.
     pub fn new(open: &Arc<OpenRequests>, unread: &Arc<UnreadBytes>, bytes: u64) -> UnreadResponse {
         open.unread.fetch_add(bytes, Ordering::Relaxed);
         unread.0.fetch_add(bytes, Ordering::Relaxed);
@@ -244,16 +244,16 @@ mod tests {
         let (open, limits) = (Arc::new(OpenRequests::default()), limits(9, 9));
         let connection = Arc::new(UnreadBytes::default());
         let nine = UnreadResponse::new(&open, &connection, 9);
-        assert_eq!(open.admit_answer(connection.get(), &limits), Ok(()));
+        assert_eq!(open.admit_response(connection.get(), &limits), Ok(()));
         let one = UnreadResponse::new(&open, &connection, 1);
-        assert_eq!(open.admit_answer(connection.get(), &limits), Err(Overloaded));
+        assert_eq!(open.admit_response(connection.get(), &limits), Err(Overloaded));
         let other = Arc::new(UnreadBytes::default());
         let five = UnreadResponse::new(&open, &other, 5);
-        assert_eq!(open.admit_answer(other.get(), &limits), Err(Overloaded), "the total is 15");
-        assert_eq!(open.admit_answer(0, &limits), Ok(()), "this connection has read all");
-        assert_eq!(open.admit_large_answer(0, &limits), Err(Overloaded));
+        assert_eq!(open.admit_response(other.get(), &limits), Err(Overloaded), "the total is 15");
+        assert_eq!(open.admit_response(0, &limits), Ok(()), "this connection has read all");
+        assert_eq!(open.admit_large_response(0, &limits), Err(Overloaded));
         drop(one);
-        assert_eq!(open.admit_large_answer(other.get(), &limits), Ok(()));
+        assert_eq!(open.admit_large_response(other.get(), &limits), Ok(()));
         assert_eq!((open.unread_bytes(), open.rejected()), (14, 3));
         drop((nine, five));
         assert_eq!((open.unread_bytes(), connection.get(), other.get()), (0, 0, 0));
@@ -262,12 +262,14 @@ mod tests {
     #[test]
     fn too_many_requests_are_rejected() {
         let open = Arc::new(OpenRequests::default());
-        let first = RequestPermit::acquire(&open, limits(2, 100)).expect("none is open");
-        let second = RequestPermit::acquire(&open, limits(2, 100)).expect("one is open");
+        let first = RequestPermit::acquire(&open, limits(2, 100)).expect("admit the first request");
+        let second =
+            RequestPermit::acquire(&open, limits(2, 100)).expect("admit the second request");
         assert_eq!(RequestPermit::acquire(&open, limits(2, 100)).err(), Some(Overloaded));
         assert_eq!((open.count(), open.rejected()), (2, 1));
         drop(first);
-        let third = RequestPermit::acquire(&open, limits(2, 100)).expect("one is open again");
+        let third = RequestPermit::acquire(&open, limits(2, 100))
+            .expect("admit a request after one has ended");
         drop((second, third));
         assert_eq!((open.count(), open.bytes()), (0, 0));
     }
@@ -275,15 +277,15 @@ mod tests {
     #[test]
     fn too_many_bytes_are_rejected() {
         let open = Arc::new(OpenRequests::default());
-        let first = RequestPermit::acquire(&open, limits(9, 100)).expect("it is admitted");
-        first.add_bytes(90).expect("it is below the limit");
+        let first = RequestPermit::acquire(&open, limits(9, 100)).expect("admit the request");
+        first.add_bytes(90).expect("add bytes below the limit");
         let second =
-            RequestPermit::acquire(&open, limits(9, 100)).expect("its size is not known yet");
+            RequestPermit::acquire(&open, limits(9, 100)).expect("admit a request of unknown size");
         assert_eq!(second.add_bytes(11), Err(Overloaded));
         drop(second);
-        first.add_bytes(10).expect("it is just at the limit");
+        first.add_bytes(10).expect("add bytes up to the limit");
         let third =
-            RequestPermit::acquire(&open, limits(9, 100)).expect("its size is not known yet");
+            RequestPermit::acquire(&open, limits(9, 100)).expect("admit a request of unknown size");
         assert_eq!(third.add_bytes(5), Ok(()), "it is small");
         assert_eq!(third.add_bytes(1), Err(Overloaded), "it is no longer small");
         drop((first, third));
@@ -293,13 +295,13 @@ mod tests {
     #[test]
     fn a_request_above_the_limit_is_admitted_alone() {
         let open = Arc::new(OpenRequests::default());
-        let large = RequestPermit::acquire(&open, limits(9, 100)).expect("none is open");
-        large.add_bytes(60).expect("it is below the limit");
-        large.add_bytes(60).expect("it is the only one");
+        let large = RequestPermit::acquire(&open, limits(9, 100)).expect("admit the first request");
+        large.add_bytes(60).expect("add bytes below the limit");
+        large.add_bytes(60).expect("a lone request may exceed the limit");
         let other =
-            RequestPermit::acquire(&open, limits(9, 100)).expect("its size is not known yet");
+            RequestPermit::acquire(&open, limits(9, 100)).expect("admit a request of unknown size");
         assert_eq!(other.add_bytes(6), Err(Overloaded));
         drop(large);
-        other.add_bytes(6).expect("it is the only one now");
+        other.add_bytes(6).expect("a lone request may exceed the limit");
     }
 }

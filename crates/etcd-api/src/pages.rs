@@ -186,7 +186,7 @@ async fn livez(
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
-    answer_probe(&pages, &method, &LIVE, &parameters).await
+    handle_probe(&pages, &method, &LIVE, &parameters).await
 }
 
 async fn readyz(
@@ -194,7 +194,7 @@ async fn readyz(
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
-    answer_probe(&pages, &method, &READY, &parameters).await
+    handle_probe(&pages, &method, &READY, &parameters).await
 }
 
 async fn livez_check(
@@ -203,7 +203,7 @@ async fn livez_check(
     Path(name): Path<String>,
     parameters: Parameters,
 ) -> Response<Body> {
-    answer_check(&pages, &method, &LIVE, &name, &parameters).await
+    handle_check(&pages, &method, &LIVE, &name, &parameters).await
 }
 
 async fn readyz_check(
@@ -212,10 +212,10 @@ async fn readyz_check(
     Path(name): Path<String>,
     parameters: Parameters,
 ) -> Response<Body> {
-    answer_check(&pages, &method, &READY, &name, &parameters).await
+    handle_check(&pages, &method, &READY, &name, &parameters).await
 }
 
-async fn answer_check(
+async fn handle_check(
     pages: &Pages,
     method: &Method,
     checks: &[Check],
@@ -229,7 +229,7 @@ async fn answer_check(
     }
 }
 
-async fn answer_probe(
+async fn handle_probe(
     pages: &Pages,
     method: &Method,
     checks: &[Check],

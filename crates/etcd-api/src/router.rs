@@ -69,7 +69,7 @@ impl Routers {
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),
         };
-        // Answers have no size limit except that of gRPC itself.
+        // Responses have no size limit except that of gRPC itself.
         let (max_request_bytes, max_response_bytes) = (options.message_bytes(), i32::MAX as usize);
         let kv = KvServer::new(KvService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
@@ -209,7 +209,7 @@ fn with_reflection(services: Services) -> Services {
             .with_service_name("balsa.monitor.v1.Monitor")
             .with_service_name("grpc.health.v1.Health")
     };
-    let valid = "the descriptors were encoded when this was built";
+    let valid = "decode the built-in descriptors";
     services.add(builder().build_v1().expect(valid)).add(builder().build_v1alpha().expect(valid))
 }
 
@@ -225,7 +225,7 @@ impl Fallback {
         Fallback { metrics }
     }
 
-    fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
+    fn respond<B>(&self, request: &Request<B>) -> Response<Body> {
         let content = request.headers().get(header::CONTENT_TYPE);
         if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
             return self.rejection(request.uri().path()).into_http();
@@ -257,7 +257,7 @@ impl<B> Service<Request<B>> for Fallback {
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        ready(Ok(self.answer(&request)))
+        ready(Ok(self.respond(&request)))
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
     fn response_to(path: &str, content: &str) -> Response<Body> {
         let request = Request::post(path).header(header::CONTENT_TYPE, content).body(());
         let fallback = Fallback::new(Arc::new(Metrics::new(false)));
-        fallback.answer(&request.expect("the request is valid"))
+        fallback.respond(&request.expect("the request is valid"))
     }
 
     #[test]
@@ -285,7 +285,8 @@ mod tests {
             ("/etcdserverpb.KV", "malformed method name: \"/etcdserverpb.KV\""),
         ] {
             let response = response_to(path, "application/grpc+proto");
-            let status = Status::from_header_map(response.headers()).expect("it has a status");
+            let status = Status::from_header_map(response.headers())
+                .expect("the headers carry a gRPC status");
             assert_eq!(status.code(), tonic::Code::Unimplemented);
             assert_eq!(status.message(), message);
         }

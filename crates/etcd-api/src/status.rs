@@ -54,7 +54,7 @@ pub fn deadline_exceeded() -> Status {
 
 /// The status for a request whose body arrives too slowly.
 pub fn sent_too_slowly() -> Status {
-    Status::deadline_exceeded("the request was not sent whole in time; send it again")
+    Status::deadline_exceeded("timed out receiving the request; send it again")
 }
 
 /// The status for an anonymous call that exceeds its size limit.

@@ -27,8 +27,8 @@ use crate::node::Node;
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.
 ///
-/// This wraps the [`Builder`] that works for any state machine. Error messages name the flags of the
-/// `balsa` binary; each flag has a method here.
+/// This wraps the generic [`Builder`], which works for any state machine. Error messages name the
+/// flags of the `balsa` binary; each flag has a method here.
 pub struct NodeBuilder {
     pub(crate) replica: Builder,
     kv: KvSettings,
@@ -313,8 +313,8 @@ fn open_rocksdb(
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     use raft_storage::rocksdb::{RocksConfig, RocksState};
 
-    /// A write buffer takes at most the size of the file system divided by this number. SST files have
-    /// the size of a buffer, and a compaction writes several of them before it deletes any.
+    /// A write buffer is limited to the file system's size divided by this number. SST files are as
+    /// large as a buffer, and a compaction writes several before it deletes any.
     const STATE_BUFFER_DIVISOR: u64 = 256;
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);

@@ -94,14 +94,14 @@ impl NodeBuilder {
         revision_bump: u64,
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
-        let founding = settings.bootstrap_owner()?;
+        let owner = settings.bootstrap_owner()?;
         let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
         let (path, file) = source.open()?;
 
         let restore = directory::Restore::begin(data_dir)?;
-        let store = open_store(&restore.temporary(), &founding, seed, self.in_memory)?;
+        let store = open_store(&restore.temporary(), &owner, seed, self.in_memory)?;
         store.keep_compactions_within(u64::MAX)?;
-        let membership = founding.bootstrap.membership.clone();
+        let membership = owner.bootstrap.membership.clone();
         let Imported { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
@@ -112,13 +112,13 @@ impl NodeBuilder {
         sink.finish(covered.clone())?;
 
         let view = machine.reader().view();
-        let cluster = restored_cluster_id(founding.cluster, view.state_hash()?.0);
-        let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..founding }, seed)?;
+        let cluster = restored_cluster_id(owner.cluster, view.state_hash()?.0);
+        let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..owner }, seed)?;
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
         let restored = Restored {
             cluster,
-            member: founding.node,
+            member: owner.node,
             revision: view.revision(),
             keys: view.key_count(),
             leases: view.lease_count(),
@@ -139,10 +139,13 @@ impl RestoreSource {
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join("member/snap/db"),
         };
         if path.is_dir() {
-            return Err(unusable(&path, "it is a directory; that of etcd needs --from-data-dir"));
+            return Err(unusable(
+                &path,
+                "it is a directory; for etcd's data directory, use --from-data-dir",
+            ));
         }
         if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
-            return Err(unusable(&path, "it is missing, so this is no data directory of etcd"));
+            return Err(unusable(&path, "it is missing, so this is not an etcd data directory"));
         }
         let file = File::open(&path).map_err(|error| unusable(&path, error))?;
         // etcd holds a lock on its database while it runs.
@@ -168,7 +171,7 @@ fn check_hash(mut file: &File) -> io::Result<Option<String>> {
     let length = file.metadata()?.len();
     // A database consists of whole pages.
     if length % 512 != SHA256_OUTPUT_LEN as u64 {
-        let why = "it does not end with a SHA-256: it is incomplete, or no snapshot. A copy of \
+        let why = "it does not end with a SHA-256: it is incomplete, or not a snapshot. A copy of \
                    etcd's member/snap/db needs --skip-hash-check";
         return Ok(Some(why.to_owned()));
     }

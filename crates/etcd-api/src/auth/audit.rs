@@ -172,7 +172,7 @@ impl Writer {
         {
             lost += lines.lines().count() as u64;
             if self.unnoted == 0 {
-                tracing::error!(%error, "the audit log cannot be written; lines are lost");
+                tracing::error!(%error, "failed to write the audit log; lines are lost");
             }
         }
         self.metrics.count_lost_audit_lines(lost);

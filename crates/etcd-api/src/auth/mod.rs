@@ -360,7 +360,7 @@ mod tests {
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
         ] {
-            let pool = DescriptorPool::decode(files).expect("they are valid");
+            let pool = DescriptorPool::decode(files).expect("parse valid input");
             // That package is only served on the peer port.
             for service in pool.services().filter(|it| it.package_name() != "balsa.raft.v1") {
                 methods.extend(
@@ -389,7 +389,7 @@ mod tests {
             )
         };
         let table: String = RULES.iter().map(row).collect();
-        let page = std::fs::read_to_string("../../docs/security.md").expect("it is there");
+        let page = std::fs::read_to_string("../../docs/security.md").expect("open the file");
         assert!(page.contains(&table), "docs/security.md must have:\n{table}");
     }
 }

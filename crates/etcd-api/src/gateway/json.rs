@@ -111,7 +111,7 @@ impl JsonMessages {
         let json = self.received.split_to(length);
         (self.end, self.deadline) = (ObjectEnd::default(), None);
         let _turn = if length > LARGE_BYTES {
-            Some(self.limits.conversions.acquire().await.expect("it is never closed"))
+            Some(self.limits.conversions.acquire().await.expect("the semaphore is never closed"))
         } else {
             None
         };
@@ -149,8 +149,8 @@ impl JsonMessages {
     /// the error.
     async fn reject_large(&mut self) -> Status {
         while let Ok(Some(_)) = self.read().await {}
-        let most = self.limits.message_bytes;
-        Status::resource_exhausted(format!("the JSON of a message is larger than {most} bytes"))
+        let limit = self.limits.message_bytes;
+        Status::resource_exhausted(format!("JSON message exceeds the limit of {limit} bytes"))
     }
 }
 
@@ -268,7 +268,7 @@ impl<'de> Visitor<'de> for NoDuplicates {
 pub fn from_message(kind: &MessageDescriptor, mut message: Bytes) -> Result<String, Status> {
     let mut json = String::with_capacity(message.len());
     let written = convert(message.len(), || write_message(kind, &mut message, &mut json));
-    written.map_err(|error| Status::internal(format!("invalid answer: {error}")))?;
+    written.map_err(|error| Status::internal(format!("invalid response: {error}")))?;
     Ok(json)
 }
 
@@ -334,7 +334,7 @@ fn write_value(kind: &Kind, message: &mut Bytes, json: &mut String) -> Result<()
                 None => push(json, format_args!("{number}")),
             }
         }
-        kind => unreachable!("no answer has a field of the kind {kind:?}"),
+        kind => unreachable!("no response has a field of kind {kind:?}"),
     }
     Ok(())
 }
@@ -348,7 +348,7 @@ fn content(message: &mut Bytes) -> Result<Bytes, DecodeError> {
 }
 
 fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
-    json.write_fmt(text).expect("a string takes any text");
+    json.write_fmt(text).expect("writing to a String cannot fail");
 }
 
 #[cfg(test)]
@@ -385,11 +385,11 @@ mod tests {
             .serialize_with_options(&mut json, &options)
             .map(|()| String::from_utf8(json.into_inner()).expect("JSON is UTF-8"));
         let ours = from_message(&kind(name), encoded).expect("the message is valid");
-        assert_eq!(ours, written.expect("it can be written"));
+        assert_eq!(ours, written.expect("serialize the message"));
     }
 
     #[test]
-    fn answers_are_written_as_by_the_library() {
+    fn responses_are_written_as_by_the_library() {
         let header =
             wire::ResponseHeader { member_id: u64::MAX, revision: -1, ..Default::default() };
         let kv =
@@ -437,8 +437,9 @@ mod tests {
 
     #[track_caller]
     fn read(json: &str) -> wire::RangeRequest {
-        let message = to_message(&kind("RangeRequest"), json.as_bytes()).expect("it is valid");
-        wire::RangeRequest::decode(message).expect("it is encoded")
+        let message =
+            to_message(&kind("RangeRequest"), json.as_bytes()).expect("parse valid input");
+        wire::RangeRequest::decode(message).expect("decode the request")
     }
 
     #[test]
@@ -499,15 +500,15 @@ mod tests {
     }
 
     /// A stream that has sent these chunks and stays open.
-    fn open_stream(pieces: Vec<String>) -> JsonMessages {
-        let pieces = stream::iter(pieces).map(Ok::<_, Infallible>);
+    fn open_stream(chunks: Vec<String>) -> JsonMessages {
+        let chunks = stream::iter(chunks).map(Ok::<_, Infallible>);
         let limits = JsonLimits {
             message_bytes: usize::MAX,
             requests: Options::default().limits(),
             open: Arc::default(),
             conversions: Arc::new(Semaphore::new(1)),
         };
-        let body = Body::from_stream(pieces.chain(stream::pending()));
+        let body = Body::from_stream(chunks.chain(stream::pending()));
         JsonMessages::new(body, kind("RangeRequest"), limits, true)
     }
 
@@ -515,7 +516,7 @@ mod tests {
     async fn a_stream_may_be_silent_after_space_but_not_within_a_message() {
         for (last, has_deadline) in [("\n", false), ("\n{", true)] {
             let mut messages = open_stream(vec!["{}\n".to_owned(), last.to_owned()]);
-            assert_eq!(messages.next().await.expect("it is valid"), Some(Bytes::new()));
+            assert_eq!(messages.next().await.expect("parse valid input"), Some(Bytes::new()));
             assert!(messages.next().now_or_never().is_none(), "no other message has arrived");
             assert_eq!(messages.deadline.is_some(), has_deadline, "{last:?}");
         }
@@ -527,24 +528,24 @@ mod tests {
         let length = json.len() as u64;
         let mut messages = open_stream(vec![json]);
         let JsonLimits { open, conversions, .. } = messages.limits.clone();
-        let other = conversions.acquire().await.expect("it is never closed");
+        let other = conversions.acquire().await.expect("the semaphore is never closed");
         let mut next = pin!(messages.next());
         assert!(next.as_mut().now_or_never().is_none(), "another message is converted");
         assert_eq!((open.count(), open.bytes()), (1, length));
         drop(other);
-        next.await.expect("it is valid").expect("it has arrived");
+        next.await.expect("parse valid input").expect("a message has arrived");
         assert_eq!((open.count(), open.bytes()), (0, 0));
     }
 
     #[test]
-    fn the_end_of_an_object_is_found_in_any_pieces() {
+    fn the_end_of_an_object_is_found_in_any_chunks() {
         let text = r#" {"a":"}\"\\","b":{"c":[{}]}} {"#;
         let expected = text.len() - 2;
         for first in 0..text.len() {
             let mut end = ObjectEnd::default();
             let bytes = text.as_bytes();
-            let found = end.find(&bytes[..first]).expect("it is an object");
-            let found = found.or_else(|| end.find(bytes).expect("it is an object"));
+            let found = end.find(&bytes[..first]).expect("scan a JSON object");
+            let found = found.or_else(|| end.find(bytes).expect("scan a JSON object"));
             assert_eq!(found, Some(expected), "cut at {first}");
         }
         for wrong in ["null", " [", "\"{\"", "}", "1"] {

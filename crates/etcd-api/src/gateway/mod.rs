@@ -54,7 +54,7 @@ const JSON_BYTES_PER_BYTE: usize = 2;
 /// How many large requests are converted from JSON concurrently.
 const LARGE_CONVERSIONS: usize = 1;
 /// Responses are sent in chunks of this size.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// How long to drain the body of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The prefix of headers that are forwarded as gRPC metadata.
@@ -70,21 +70,21 @@ pub fn router(
 ) -> Router {
     let gateway = Arc::new(Gateway { authenticator, ..Gateway::new(services, open, options) });
     Router::new()
-        .route("/v3/{*path}", any(answer))
+        .route("/v3/{*path}", any(handle))
         // The paths of etcd 3.3.
-        .route("/v3beta/{*path}", any(answer))
-        .route("/balsa/{*path}", any(answer))
+        .route("/v3beta/{*path}", any(handle))
+        .route("/balsa/{*path}", any(handle))
         .with_state(gateway)
 }
 
-async fn answer(
+async fn handle(
     State(gateway): State<Arc<Gateway>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
     request: Request<Body>,
 ) -> Response<Body> {
     match upgrade {
-        Ok(upgrade) => websocket::answer(gateway, upgrade, &request),
-        Err(_not_requested) => gateway.answer(request).await,
+        Ok(upgrade) => websocket::handle(gateway, upgrade, &request),
+        Err(_not_requested) => gateway.handle(request).await,
     }
 }
 
@@ -100,15 +100,15 @@ struct Gateway {
 impl Gateway {
     fn new(services: Router, open: Arc<OpenRequests>, options: &Options) -> Gateway {
         let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)
-            .expect("the descriptors were encoded when this was built");
+            .expect("decode the built-in descriptors");
         let methods = METHODS.iter().map(|&(path, name)| {
-            let (service, name) = name.split_once('/').expect("it has a service and a method");
-            let service = pool.get_service_by_name(service).expect("there is such a service");
+            let (service, name) = name.split_once('/').expect("METHODS names SERVICE/METHOD");
+            let service = pool.get_service_by_name(service).expect("METHODS names a known service");
             let method = service.methods().find(|method| method.name() == name);
-            (path, method.expect("there is such a method"))
+            (path, method.expect("METHODS names a known method"))
         });
         Gateway {
-            // The services limit the size of their answers.
+            // The services limit the size of their responses.
             services: Grpc::new(services).max_decoding_message_size(usize::MAX),
             authenticator: None,
             methods: methods.collect(),
@@ -121,7 +121,7 @@ impl Gateway {
         }
     }
 
-    async fn answer(&self, request: Request<Body>) -> Response<Body> {
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
         let found = self.method(&head.method, head.uri.path());
         let found = found.and_then(|method| Ok((method, metadata(&head.headers)?)));
@@ -135,12 +135,12 @@ impl Gateway {
         extensions.insert(RenewalStreams::of(&head.extensions));
         // Ignore the certificate's user: a browser would present it on behalf of any web page.
         extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
-        let answer = self.call(method, metadata, extensions, body).await;
+        let reply = self.call(method, metadata, extensions, body).await;
         if method.is_server_streaming() {
-            return stream_response(answer, method.output());
+            return stream_response(reply, method.output());
         }
-        let answer = self.single_response(answer, &method.output(), &unread).await;
-        answer.unwrap_or_else(|status| rejection(&status))
+        let reply = self.single_response(reply, &method.output(), &unread).await;
+        reply.unwrap_or_else(|status| rejection(&status))
     }
 
     fn method(&self, method: &Method, path: &str) -> Result<&MethodDescriptor, Status> {
@@ -160,9 +160,9 @@ impl Gateway {
         metadata: MetadataMap,
         extensions: Extensions,
         body: Body,
-    ) -> Result<Answer, Status> {
+    ) -> Result<Reply, Status> {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let path = PathAndQuery::try_from(path).expect("the names are plain");
+        let path = PathAndQuery::try_from(path).expect("method names are valid in a path");
         let mut head = Request::new(());
         *head.uri_mut() = path.clone().into();
         (*head.headers_mut(), *head.extensions_mut()) = (metadata.into_headers(), extensions);
@@ -170,7 +170,7 @@ impl Gateway {
             Ok(limits) => limits,
             Err(rejection) => {
                 // An unread body resets the connection, which may lose the response.
-                let discard = body.into_data_stream().all(async |piece| piece.is_ok());
+                let discard = body.into_data_stream().all(async |chunk| chunk.is_ok());
                 let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
                 return Err(rejection);
             }
@@ -193,10 +193,10 @@ impl Gateway {
             next.map(|message| (message, (None, rest)))
         });
         let request = tonic::Request::from_http(head.map(|()| messages));
-        let answer = self.services.clone().streaming(request, path, Encoded).await?;
-        let mut rest = answer.into_inner();
+        let reply = self.services.clone().streaming(request, path, Encoded).await?;
+        let mut rest = reply.into_inner();
         let first = rest.message().await?;
-        Ok(Answer { first, rest })
+        Ok(Reply { first, rest })
     }
 
     /// Checks the caller, and returns the limits for its JSON.
@@ -212,31 +212,31 @@ impl Gateway {
 
     async fn single_response(
         &self,
-        answer: Result<Answer, Status>,
+        reply: Result<Reply, Status>,
         kind: &MessageDescriptor,
         unread: &Arc<UnreadBytes>,
     ) -> Result<Response<Body>, Status> {
-        let Answer { first, mut rest } = answer?;
+        let Reply { first, mut rest } = reply?;
         let message = first.ok_or_else(|| Status::internal("the method returned no message"))?;
         // The status of the call comes after the message.
         rest.trailers().await?;
         let json = json::from_message(kind, message)?;
         let unread = UnreadResponse::new(&self.limits.open, unread, json.len() as u64);
-        let body = InPieces { rest: json.into(), _unread: unread };
+        let body = ChunkedBody { rest: json.into(), _unread: unread };
         Ok(response(StatusCode::OK, Body::new(body)))
     }
 }
 
 /// The encoded messages that a method returns.
-struct Answer {
+struct Reply {
     first: Option<Bytes>,
     rest: Streaming<Bytes>,
 }
 
 /// If a stream fails before its first message, the response has the HTTP status of the error.
-fn stream_response(answer: Result<Answer, Status>, kind: MessageDescriptor) -> Response<Body> {
-    let Answer { first, rest } = match answer {
-        Ok(answer) => answer,
+fn stream_response(reply: Result<Reply, Status>, kind: MessageDescriptor) -> Response<Body> {
+    let Reply { first, rest } = match reply {
+        Ok(reply) => reply,
         Err(status) => {
             return response(http_status(status.code()), Body::from(error_line(&status)));
         }
@@ -283,7 +283,7 @@ fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         // The status has no name. No client sees it, since the client has cancelled the request.
-        Code::Cancelled => StatusCode::from_u16(499).expect("it has three digits"),
+        Code::Cancelled => StatusCode::from_u16(499).expect("499 is a valid status code"),
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
         }
@@ -327,12 +327,12 @@ fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
 }
 
 /// The body of a unary response. It counts as unread until nearly all of it is sent.
-struct InPieces {
+struct ChunkedBody {
     rest: Bytes,
     _unread: UnreadResponse,
 }
 
-impl http_body::Body for InPieces {
+impl http_body::Body for ChunkedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -340,9 +340,9 @@ impl http_body::Body for InPieces {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let length = self.rest.len().min(PIECE_BYTES);
-        let piece = self.rest.split_to(length);
-        Poll::Ready((length > 0).then(|| Ok(Frame::data(piece))))
+        let length = self.rest.len().min(CHUNK_BYTES);
+        let chunk = self.rest.split_to(length);
+        Poll::Ready((length > 0).then(|| Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -59,7 +59,7 @@ impl Watch for Echo {
         let token = request.metadata().get("authorization").map(|token| token.to_str());
         let token = token.transpose().expect("the token is text").unwrap_or_default().to_owned();
         let requests = request.into_inner().chain(stream::pending());
-        let answers = requests.map(move |request| {
+        let responses = requests.map(move |request| {
             let _ = &call;
             match request?.request_union {
                 Some(RequestUnion::CancelRequest(cancel)) if cancel.watch_id == FAIL => {
@@ -73,11 +73,11 @@ impl Watch for Echo {
                 _ => Err(Status::invalid_argument("not this request")),
             }
         });
-        let is_open = |answer: &Result<wire::WatchResponse, Status>| {
-            let is_end = answer.as_ref().is_ok_and(|answer| answer.watch_id == END);
+        let is_open = |response: &Result<wire::WatchResponse, Status>| {
+            let is_end = response.as_ref().is_ok_and(|response| response.watch_id == END);
             std::future::ready(!is_end)
         };
-        Ok(tonic::Response::new(Box::pin(answers.take_while(is_open))))
+        Ok(tonic::Response::new(Box::pin(responses.take_while(is_open))))
     }
 }
 
@@ -98,7 +98,7 @@ fn serve() -> Served {
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
     let handler = ConnectionHandler::new(router, &options, &metrics, &stop);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
-    let address = listener.local_addr().expect("it is bound");
+    let address = listener.local_addr().expect("get the local address");
     let limit = Arc::new(ConnectionLimit::new("client", 9));
     Listener::from(listener)
         .serve(&Handle::current(), &tasks, &stop, &limit, |stream| handler.serve(stream))
@@ -109,28 +109,29 @@ fn serve() -> Served {
 impl Served {
     /// Sends a request with the first part of its body.
     async fn post(&self, body: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(self.address).await.expect("it listens");
+        let mut stream = TcpStream::connect(self.address).await.expect("connect to the server");
         let head = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
-        stream.write_all(head.as_bytes()).await.expect("it is open");
+        stream.write_all(head.as_bytes()).await.expect("the connection is open");
         send_chunk(&mut stream, body).await;
         stream
     }
 
     async fn websocket(&self, protocols: Option<&str>) -> WebSocketStream<TcpStream> {
-        let stream = TcpStream::connect(self.address).await.expect("it listens");
-        let mut request = "ws://a/v3/watch".into_client_request().expect("it is a URL");
+        let stream = TcpStream::connect(self.address).await.expect("connect to the server");
+        let mut request = "ws://a/v3/watch".into_client_request().expect("parse the URL");
         if let Some(protocols) = protocols {
-            let protocols = protocols.parse().expect("a header's value");
+            let protocols = protocols.parse().expect("parse the header value");
             request.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
         }
-        let (socket, response) = client_async(request, stream).await.expect("it is accepted");
+        let (socket, response) =
+            client_async(request, stream).await.expect("complete the WebSocket handshake");
         let chosen = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
         assert_eq!(chosen.map(HeaderValue::as_bytes), protocols.map(|_| &b"Bearer"[..]));
         socket
     }
 
     async fn call_ended(&mut self) {
-        timeout(LIMIT, self.ended.recv()).await.expect("the service notices it");
+        timeout(LIMIT, self.ended.recv()).await.expect("the call ends in time");
     }
 
     /// Stops the server, and checks that no connection is left.
@@ -143,7 +144,7 @@ impl Served {
 
 async fn send_chunk(stream: &mut TcpStream, data: &str) {
     let chunk = format!("{:x}\r\n{data}\r\n", data.len());
-    stream.write_all(chunk.as_bytes()).await.expect("it is open");
+    stream.write_all(chunk.as_bytes()).await.expect("the connection is open");
 }
 
 /// Reads until this text has arrived.
@@ -151,8 +152,8 @@ async fn read_until(stream: &mut TcpStream, expected: &str) -> String {
     let mut received = Vec::new();
     let reading = async {
         while !String::from_utf8_lossy(&received).contains(expected) {
-            let length = stream.read_buf(&mut received).await.expect("it is open");
-            assert_ne!(length, 0, "the answer ended");
+            let length = stream.read_buf(&mut received).await.expect("the connection is open");
+            assert_ne!(length, 0, "the response ended");
         }
     };
     let arrived = timeout(LIMIT, reading).await;
@@ -166,13 +167,13 @@ fn cancel(watch: i64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_arrive_while_requests_are_sent() {
+async fn responses_arrive_while_requests_are_sent() {
     let mut served = serve();
     let mut stream = served.post(&format!("{}\n{}", cancel(1), &cancel(2)[..9])).await;
-    let answer = read_until(&mut stream, "{\"result\":{\"watch_id\":\"1\"}}\n").await;
+    let response = read_until(&mut stream, "{\"result\":{\"watch_id\":\"1\"}}\n").await;
     assert!(
-        answer.starts_with("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"),
+        "{response}"
     );
     send_chunk(&mut stream, &cancel(2)[9..]).await;
     read_until(&mut stream, "{\"result\":{\"watch_id\":\"2\"}}\n").await;
@@ -188,7 +189,7 @@ async fn a_call_ends_when_its_client_is_gone() {
     let mut served = serve();
     let mut stream = served.post(&cancel(1)).await;
     // The last chunk: the service keeps the call open after it.
-    stream.write_all(b"0\r\n\r\n").await.expect("it is open");
+    stream.write_all(b"0\r\n\r\n").await.expect("the connection is open");
     read_until(&mut stream, "\"1\"}}\n").await;
     served.ended.try_recv().expect_err("the call goes on");
     drop(stream);
@@ -200,11 +201,11 @@ async fn a_call_ends_when_its_client_is_gone() {
 async fn a_stream_that_fails_at_once_has_the_status_of_its_error() {
     let served = serve();
     let mut stream = served.post(&cancel(FAIL)).await;
-    let answer = read_until(&mut stream, "no such watch").await;
-    assert!(answer.starts_with("HTTP/1.1 404 Not Found\r\n"), "{answer}");
+    let response = read_until(&mut stream, "no such watch").await;
+    assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"), "{response}");
     let mut stream = served.post("{\"create_request\":7}").await;
-    let answer = read_until(&mut stream, "{\"error\":{\"code\":3,").await;
-    assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{answer}");
+    let response = read_until(&mut stream, "{\"error\":{\"code\":3,").await;
+    assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
     drop(stream);
     served.end().await;
 }
@@ -214,11 +215,14 @@ async fn a_websocket_sends_and_receives() {
     let mut served = serve();
     let mut socket = served.websocket(Some("Bearer, secret")).await;
     for watch in 1..20 {
-        socket.send(cancel(watch).into()).await.expect("it is open");
-        let answer = timeout(LIMIT, socket.next()).await.expect("it answers at once");
+        socket.send(cancel(watch).into()).await.expect("the connection is open");
+        let response = timeout(LIMIT, socket.next()).await.expect("receive a response in time");
         let expected =
             format!(r#"{{"result":{{"watch_id":"{watch}","cancel_reason":"Bearer secret"}}}}"#);
-        assert_eq!(answer.expect("it is open").expect("it is valid"), Message::from(expected));
+        assert_eq!(
+            response.expect("the connection is open").expect("parse valid input"),
+            Message::from(expected)
+        );
     }
     drop(socket);
     served.call_ended().await;
@@ -229,14 +233,16 @@ async fn a_websocket_sends_and_receives() {
 async fn a_websocket_ends_with_its_call() {
     let mut served = serve();
     let mut socket = served.websocket(None).await;
-    socket.send(cancel(1).into()).await.expect("it is open");
-    socket.send(cancel(END).into()).await.expect("it is open");
+    socket.send(cancel(1).into()).await.expect("the connection is open");
+    socket.send(cancel(END).into()).await.expect("the connection is open");
     let mut messages = pin!(socket.by_ref().take_while(|message| {
         std::future::ready(message.as_ref().is_ok_and(Message::is_text))
     }));
     let mut received = Vec::new();
-    while let Some(message) = timeout(LIMIT, messages.next()).await.expect("it ends") {
-        received.push(message.expect("it is valid").into_text().expect("it is text").to_string());
+    while let Some(message) = timeout(LIMIT, messages.next()).await.expect("read to the end") {
+        received.push(
+            message.expect("parse valid input").into_text().expect("a text message").to_string(),
+        );
     }
     assert_eq!(received, [r#"{"result":{"watch_id":"1"}}"#]);
     let closed = timeout(LIMIT, socket.next()).await.expect("the connection is closed");
@@ -249,8 +255,12 @@ async fn a_websocket_ends_with_its_call() {
 async fn a_websocket_is_a_connection_until_it_ends() {
     let served = serve();
     let mut socket = served.websocket(None).await;
-    socket.send(cancel(1).into()).await.expect("it is open");
-    timeout(LIMIT, socket.next()).await.expect("it answers").expect("it is open").expect("valid");
+    socket.send(cancel(1).into()).await.expect("the connection is open");
+    timeout(LIMIT, socket.next())
+        .await
+        .expect("receive a response in time")
+        .expect("the connection is open")
+        .expect("valid");
     // The accept task and the connection task.
     assert_eq!(served.tasks.len(), 2);
     drop(socket);
@@ -260,7 +270,7 @@ async fn a_websocket_is_a_connection_until_it_ends() {
 /// `etcd` has a path for each method, except for one that is new in 3.7.
 #[test]
 fn each_method_has_a_path() {
-    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("it is valid");
+    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("parse valid input");
     let is_for_clients = |name: &str| !name.starts_with("balsa.raft.");
     let services = pool.services().filter(|service| is_for_clients(service.full_name()));
     let methods = services.flat_map(|service| {

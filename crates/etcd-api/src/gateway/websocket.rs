@@ -29,7 +29,7 @@ const WAITING_MESSAGES: usize = 8;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts a WebSocket, and connects it to the method at the request's path.
-pub fn answer(
+pub fn handle(
     gateway: Arc<Gateway>,
     upgrade: WebSocketUpgrade,
     request: &Request<Body>,
@@ -60,7 +60,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("Bearer {}", token.trim())).ok()
 }
 
-/// Runs until the answer is complete or the client ends the connection.
+/// Runs until the response is complete or the client ends the connection.
 async fn run(
     gateway: Arc<Gateway>,
     call: Request<Body>,
@@ -77,30 +77,30 @@ async fn run(
         }
     };
     let mut receive = pin!(receive);
-    let answer = async {
-        let answer = gateway.answer(call).await;
-        if send_lines(answer, &mut sink).await.is_ok() {
+    let respond = async {
+        let response = gateway.handle(call).await;
+        if send_lines(response, &mut sink).await.is_ok() {
             let _ = sink.close().await;
         }
     };
     tokio::select! {
         () = receive.as_mut() => {}
-        () = answer => {
+        () = respond => {
             let _ = timeout(CLOSE_TIMEOUT, receive).await;
         }
     }
 }
 
 async fn send_lines(
-    answer: Response<Body>,
+    response: Response<Body>,
     sink: &mut SplitSink<WebSocket, Message>,
 ) -> Result<(), axum::Error> {
-    let mut pieces = answer.into_body().into_data_stream();
+    let mut chunks = response.into_body().into_data_stream();
     let mut line = BytesMut::new();
     loop {
-        let piece = pieces.next().await.transpose()?;
-        let is_last = piece.is_none();
-        line.extend_from_slice(&piece.unwrap_or_default());
+        let chunk = chunks.next().await.transpose()?;
+        let is_last = chunk.is_none();
+        line.extend_from_slice(&chunk.unwrap_or_default());
         // There are no other line breaks in the JSON.
         let is_complete = line.ends_with(b"\n");
         line.truncate(line.len() - usize::from(is_complete));

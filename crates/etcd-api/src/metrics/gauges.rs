@@ -17,19 +17,19 @@ use crate::limits::OpenRequests;
 /// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
     let api = ("server_version", crate::version::API_VERSION.to_owned());
-    let help = "The level of etcd's API that is served.";
+    let help = "The etcd API version that is served.";
     registry.gauge("etcd_server_version", help, &[api]).set(1);
     let cluster = ("cluster_version", crate::version::CLUSTER_VERSION.to_owned());
-    let help = "The level of etcd's API that all members serve.";
+    let help = "The etcd API version that all members serve.";
     registry.gauge("etcd_cluster_version", help, &[cluster]).set(1);
     let own = ("version", crate::version::BALSA_VERSION.to_owned());
-    registry.gauge("balsa_build_info", "Which version is running.", &[own]).set(1);
+    registry.gauge("balsa_build_info", "The running Balsa version.", &[own]).set(1);
 }
 
 /// Sets the format version gauges.
 pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
     let set = |name, help, version| registry.gauge(name, help, &[]).set(version);
-    let help = "The newest format version that this member knows.";
+    let help = "The newest format version that this member supports.";
     set("balsa_member_format_version", help, versions.member);
     let help = "The newest format version that the cluster may use.";
     set("balsa_cluster_format_version", help, versions.cluster);
@@ -40,33 +40,33 @@ pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
 /// Sets the gauges that come from the node's status.
 pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let member = ("server_id", format!("{:x}", status.header.member));
-    registry.gauge("etcd_server_id", "Which member it is.", &[member]).set(1);
+    registry.gauge("etcd_server_id", "The id of this member.", &[member]).set(1);
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
     let flag = |name, help, value: bool| set(name, help, f64::from(value));
     let number = |name, help, value: u64| set(name, help, value as f64);
     let leads = status.role == RoleName::Leader;
     flag("etcd_server_has_leader", "1 if the leader is known.", status.leader.is_some());
-    flag("etcd_server_is_leader", "1 if this member leads.", leads);
-    flag("etcd_server_is_learner", "1 if this member has no vote.", status.is_learner());
-    let help = "The last entry that is committed.";
+    flag("etcd_server_is_leader", "1 if this member is the leader.", leads);
+    flag("etcd_server_is_learner", "1 if this member is a learner.", status.is_learner());
+    let help = "The commit index.";
     number("etcd_server_proposals_committed_total", help, status.commit.0);
-    let help = "The last entry that is applied here.";
+    let help = "The applied index of this member.";
     number("etcd_server_proposals_applied_total", help, status.applied.0);
-    let help = "Requests that wait for an answer.";
+    let help = "Requests waiting for a response.";
     number("etcd_server_proposals_pending", help, status.waiting);
     number("balsa_raft_term", "The current term.", status.header.term.0);
-    let help = "The latest revision that is applied here.";
+    let help = "The latest revision applied on this member.";
     set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
-    number("etcd_debugging_mvcc_keys_total", "How many keys there are.", status.keys);
+    number("etcd_debugging_mvcc_keys_total", "The number of keys.", status.keys);
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);
-    let help = "How much disk the state takes, in bytes.";
+    let help = "The size of the state on disk, in bytes.";
     number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
-    let help = "How much of that is in use, in bytes.";
+    let help = "The part of the state that is in use, in bytes.";
     number("etcd_mvcc_db_total_size_in_use_in_bytes", help, status.db_bytes_in_use);
-    let help = "How many bytes the state may take: its quota, or what the disk has room for.";
+    let help = "The maximum size of the state, in bytes: the quota, or the disk space.";
     number("etcd_server_quota_backend_bytes", help, max_state_bytes(status));
-    let help = "How many bytes are free where the data are; negative if the disk does not tell.";
+    let help = "Free bytes on the data disk; negative if unknown.";
     let free_bytes = status.free_bytes.map_or(-1.0, |bytes| bytes as f64);
     set("balsa_disk_free_bytes", help, free_bytes);
 }
@@ -74,28 +74,28 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
 /// Sets the lease metrics. Grants and revocations are counted in the replicated state, so they are
 /// equal on all members and survive restarts.
 fn set_leases(registry: &Registry, leases: &LeaseCounts) {
-    registry.gauge("balsa_leases", "How many leases there are.", &[]).set(leases.existing as f64);
+    registry.gauge("balsa_leases", "The number of leases.", &[]).set(leases.existing as f64);
     let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
-    let help = "Leases that were ever granted.";
+    let help = "Leases granted.";
     count("etcd_debugging_lease_granted_total", help, leases.granted);
     let help = "Leases that were revoked or have expired.";
     count("etcd_debugging_lease_revoked_total", help, leases.granted - leases.existing);
-    let help = "Renewals of leases while this member led.";
+    let help = "Lease renewals while this member was the leader.";
     count("etcd_debugging_lease_renewed_total", help, leases.renewed);
-    let help = "Leases that expired while this member led.";
+    let help = "Leases that expired while this member was the leader.";
     count("etcd_server_lease_expired_total", help, leases.expired);
 }
 
 /// Sets the watch metrics.
 fn set_watches(registry: &Registry, watches: &WatchCounts) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
-    set("etcd_debugging_mvcc_watch_stream_total", "Open streams of watches.", watches.streams);
+    set("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.", watches.streams);
     set("etcd_debugging_mvcc_watcher_total", "Watches.", watches.watchers);
-    let help = "Watches that did not get all changes yet.";
+    let help = "Watches that have not caught up yet.";
     set("etcd_debugging_mvcc_slow_watcher_total", help, watches.behind);
-    let help = "Changes that clients did not read yet, in bytes.";
+    let help = "Watch events that clients have not read yet, in bytes.";
     set("balsa_watch_queued_bytes", help, watches.queued_bytes);
-    let help = "Changes that were given to watches.";
+    let help = "Events delivered to watches.";
     registry.counter("etcd_debugging_mvcc_events_total", help, &[]).absolute(watches.events);
 }
 
@@ -106,7 +106,7 @@ pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Al
     for alarm in known.iter() {
         let labels =
             [("server_id", format!("{:x}", alarm.member)), ("alarm_type", alarm.kind.to_string())];
-        let help = "1 for each alarm of each member that is raised.";
+        let help = "1 for each raised alarm, by member and type.";
         let gauge = registry.gauge("etcd_debugging_server_alarms", help, &labels);
         gauge.set(u8::from(raised.contains(alarm)));
     }
@@ -116,7 +116,7 @@ pub fn set_alarms(registry: &Registry, known: &mut BTreeSet<Alarm>, raised: &[Al
 pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
     let labels = [("port", port.to_owned())];
     if let Some(seconds) = status.expires_at {
-        let help = "When this member's certificate expires, in seconds since 1970.";
+        let help = "When this member's certificate expires, as a Unix timestamp.";
         registry.gauge("balsa_tls_certificate_expiry_seconds", help, &labels).set(seconds as f64);
     }
     let help = "1 if the TLS files are invalid, so that their previous contents are in use.";
@@ -130,12 +130,12 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 /// Sets the metrics of open requests.
 pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
-    let help = "Requests for keys whose answer is not sent yet.";
+    let help = "KV and Lease requests in flight.";
     set("balsa_open_requests", help, open.count() as f64);
-    set("balsa_open_request_bytes", "What they sent so far, in bytes.", open.bytes() as f64);
-    let help = "Answers to requests for keys that their clients did not read yet, in bytes.";
+    set("balsa_open_request_bytes", "Bytes received for open requests.", open.bytes() as f64);
+    let help = "KV and Lease responses that clients have not read yet, in bytes.";
     set("balsa_unread_answer_bytes", help, open.unread_bytes() as f64);
-    let help = "Requests for keys that were rejected because there were too many.";
+    let help = "KV and Lease requests rejected because of overload.";
     registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.rejected());
 }
 
@@ -143,9 +143,9 @@ pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
 pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     let set = |name, help, value| registry.counter(name, help, &[]).absolute(value);
     let (received, sent) = bytes.read();
-    let help = "Bytes that came from clients over gRPC.";
+    let help = "Bytes received from clients over gRPC.";
     set("etcd_network_client_grpc_received_bytes_total", help, received);
-    let help = "Bytes that were sent to clients over gRPC.";
+    let help = "Bytes sent to clients over gRPC.";
     set("etcd_network_client_grpc_sent_bytes_total", help, sent);
 }
 
@@ -162,7 +162,7 @@ pub fn set_peer_counters(
     counts: &BTreeMap<NodeId, PeerCounts>,
     connections_broken: u64,
 ) {
-    let help = "Connections to the peer port on which no sound call came, or that broke.";
+    let help = "Connections to the peer port that broke or carried no valid call.";
     registry.counter("balsa_peer_connections_broken_total", help, &[]).absolute(connections_broken);
     for (peer, counts) in counts {
         let peer = format!("{peer:x}");
@@ -184,15 +184,15 @@ pub fn set_peer_counters(
             "Connections to a member that broke.",
             counts.lanes_broken,
         );
-        to("balsa_peer_dials_failed_total", "Dials that came to nothing.", counts.dials_failed);
+        to("balsa_peer_dials_failed_total", "Failed connection attempts.", counts.dials_failed);
         from(
             "etcd_network_peer_received_bytes_total",
-            "Bytes that came from a member.",
+            "Bytes received from a member.",
             counts.bytes_received,
         );
         from(
             "balsa_peer_streams_refused_total",
-            "Streams from a member that were closed because something unsound came in.",
+            "Streams from a member that were closed because of invalid data.",
             counts.streams_rejected,
         );
         from(
@@ -202,7 +202,7 @@ pub fn set_peer_counters(
         );
         from(
             "balsa_peer_received_frames_total",
-            "Frames that came from a member.",
+            "Frames received from a member.",
             counts.frames_received,
         );
     }
@@ -210,7 +210,7 @@ pub fn set_peer_counters(
 
 /// Records a round-trip time to a peer.
 pub fn record_round_trip(registry: &Registry, peer: NodeId, took: Duration) {
-    let help = "How long a question to a member and its answer took.";
+    let help = "The round-trip time to a member.";
     let to = ("To", format!("{peer:x}"));
     registry.seconds("etcd_network_peer_round_trip_time_seconds", help, &[to]).record(took);
 }
@@ -232,20 +232,20 @@ pub fn set_process(registry: &Registry) {
     set("process_cpu_seconds_total", "CPU time spent, user and system.", cpu);
     let page_bytes = rustix::param::page_size() as f64;
     let resident = of_stat(|stat| stat.resident_pages).map(|pages| pages * page_bytes);
-    set("process_resident_memory_bytes", "Memory that is resident.", resident);
+    set("process_resident_memory_bytes", "Resident memory, in bytes.", resident);
     let mapped = of_stat(|stat| stat.virtual_bytes);
-    set("process_virtual_memory_bytes", "Memory that is mapped.", mapped);
+    set("process_virtual_memory_bytes", "Virtual memory, in bytes.", mapped);
     set("process_threads", "Threads of the process.", of_stat(|stat| stat.threads));
     let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
     let started = started.map(|(start, boot)| boot + start / ticks);
-    set("process_start_time_seconds", "When it started, since 1970.", started);
+    set("process_start_time_seconds", "The start time, as a Unix timestamp.", started);
     // Do not count the descriptor used for the listing.
     let open = fs::read_dir("/proc/self/fd").ok();
     let open = open.map(|open| open.count().saturating_sub(1) as f64);
-    set("process_open_fds", "File descriptors that are open.", open);
+    set("process_open_fds", "Open file descriptors.", open);
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let limit = limit.map_or(f64::INFINITY, |limit| limit as f64);
-    set("process_max_fds", "File descriptors that may be open.", Some(limit));
+    set("process_max_fds", "The limit on open file descriptors.", Some(limit));
 }
 
 /// The values from `/proc/self/stat`.
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn the_values_of_this_process_are_read() {
         let text = fs::read_to_string("/proc/self/stat").expect("the file can be read");
-        let stat = parse_stat(&text).expect("it can be parsed");
+        let stat = parse_stat(&text).expect("parse /proc/self/stat");
         assert!(stat.threads >= 1 && stat.resident_pages > 0);
         assert!(boot_time().is_some_and(|boot| boot > 1e9));
     }

@@ -207,7 +207,7 @@ impl Methods {
     /// Creates the counters for all methods. `extensive` adds a latency histogram per method.
     pub fn new(registry: &Registry, extensive: bool) -> Methods {
         let files = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET)
-            .expect("the descriptors were encoded when this was built");
+            .expect("decode the built-in descriptors");
         let mut by_path = HashMap::new();
         let (reads, writes) = (Arc::new(Durations::new()), Arc::new(Durations::new()));
         for file in files.file {
@@ -268,12 +268,12 @@ impl Method {
         let handled = CODES.map(|code| {
             let [kind, service, method] = labels.clone();
             let labels = [kind, service, method, ("grpc_code", code.to_owned())];
-            let help = "RPCs that ended, whether they succeeded or not.";
+            let help = "RPCs completed, successfully or not.";
             registry.counter("grpc_server_handled_total", help, &labels)
         });
-        let help = "RPCs that began.";
+        let help = "RPCs started.";
         let started = registry.counter("grpc_server_started_total", help, &labels);
-        let help = "How long RPCs took, from first to last.";
+        let help = "The latency of RPCs.";
         let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
         Method { started, handled, took: extensive.then(took), durations: None }
     }
@@ -315,7 +315,7 @@ mod tests {
     fn calls_are_counted_by_code() {
         let registry = Registry::new();
         let methods = Methods::new(&registry, true);
-        let range = methods.get("/etcdserverpb.KV/Range").expect("it is known");
+        let range = methods.get("/etcdserverpb.KV/Range").expect("look up a known name");
         range.count_started();
         range.count_handled(Code::OutOfRange, Duration::from_millis(3));
         assert_eq!((methods.reads.read(), methods.writes.read()), (vec![(3071, 1)], vec![]));

@@ -116,7 +116,7 @@ impl Metrics {
         let counter = |name, help| registry.counter(name, help, &[]);
         let runs = Worker::ALL.map(|worker| {
             let worker = format!("{worker:?}").to_lowercase();
-            let help = "How long a turn of each worker takes.";
+            let help = "The duration of one run of each worker.";
             registry.seconds("balsa_worker_turn_duration_seconds", help, &[("worker", worker)])
         });
         Metrics {
@@ -126,31 +126,31 @@ impl Metrics {
             runs,
             log_runs: registry.seconds(
                 "etcd_disk_wal_fsync_duration_seconds",
-                "How long writing a group of entries to the log takes, its sync included.",
+                "The latency of writing a batch of entries to the log, including the fsync.",
                 &[],
             ),
             log_syncs: Durations::new(),
             apply_runs: registry.seconds(
                 "etcd_disk_backend_commit_duration_seconds",
-                "How long applying a batch of entries to the state takes.",
+                "The latency of applying a batch of entries to the state.",
                 &[],
             ),
             leader_changes: counter(
                 "etcd_server_leader_changes_seen_total",
-                "How often another leader was seen.",
+                "Leader changes seen.",
             ),
             step_downs: StepDownReason::ALL.map(|reason| {
-                let help = "How often this member led and stepped down, by the reason.";
+                let help = "How often this member stepped down as leader, by reason.";
                 let reason = ("reason", format!("{reason:?}"));
                 registry.counter("balsa_leader_step_downs_total", help, &[reason])
             }),
             failed_proposals: counter(
                 "etcd_server_proposals_failed_total",
-                "Writes that got no answer in time, or none because the leader changed.",
+                "Writes that timed out, or failed because the leader changed.",
             ),
             ranges: counter(
                 "etcd_mvcc_range_total",
-                "Ranges that this node has answered, transactions aside.",
+                "Ranges served by this node, excluding those in transactions.",
             ),
             lease_ttls: registry.histogram(
                 LEASE_TTLS,
@@ -159,27 +159,27 @@ impl Metrics {
             ),
             read_rounds: counter(
                 "balsa_read_index_rounds_total",
-                "Rounds of heartbeats that this leader has begun, for reads to share.",
+                "ReadIndex heartbeat rounds started by this leader; reads share them.",
             ),
             client_bytes: Arc::default(),
             health_ok: counter("etcd_server_health_success", "Health checks that passed."),
             health_failed: counter("etcd_server_health_failures", "Health checks that failed."),
-            snapshots_taken: counter("balsa_snapshots_taken_total", "Snapshots of the own state."),
+            snapshots_taken: counter("balsa_snapshots_taken_total", "Snapshots taken locally."),
             snapshots_installed: counter(
                 "balsa_snapshots_installed_total",
-                "Snapshots of others that took the place of the state.",
+                "Snapshots received from other members and installed.",
             ),
             ignored: counter(
                 "balsa_raft_inputs_ignored_total",
-                "Messages and reports that were too late or made no sense.",
+                "Messages and reports that were stale or invalid.",
             ),
             rejected_peers: counter(
                 "balsa_peers_refused_total",
-                "Connections between nodes that do not belong together.",
+                "Peer connections rejected because the nodes do not belong together.",
             ),
             broken_connections: counter(
                 "balsa_client_connections_broken_total",
-                "Connections on which no sound HTTP came, or that broke in the middle.",
+                "Client connections that broke or carried invalid HTTP.",
             ),
             failed_logins: counter(
                 "balsa_logins_failed_total",
@@ -191,7 +191,7 @@ impl Metrics {
             ),
             disk_failures: counter(
                 "balsa_disk_failures_total",
-                "What a disk rejected, and what is tried again.",
+                "Disk operations that failed and are retried.",
             ),
             leader: Mutex::new(None),
             created: Instant::now(),
@@ -220,17 +220,17 @@ impl Metrics {
             gauges::set_tls(&self.registry, port, tls.status());
         }
         if let Some((ended, sent)) = self.traces.as_deref().map(Traces::counts) {
-            let help = "Spans of traces that have ended on this member.";
+            let help = "Trace spans that have ended on this member.";
             self.registry.counter("balsa_spans_total", help, &[]).absolute(ended);
-            let help = "Spans that the collector has taken. The others wait, or are lost.";
+            let help = "Spans accepted by the collector. The rest are queued or lost.";
             self.registry.counter("balsa_spans_sent_total", help, &[]).absolute(sent);
         }
-        let help = "The auth revision, which each change of users or roles raises.";
+        let help = "The auth revision, which increases with every change to users or roles.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
         revision.set(client.auth_status().revision as f64);
         match client.format_versions() {
             Ok(versions) => gauges::set_format_versions(&self.registry, versions),
-            Err(error) => tracing::warn!(%error, "the format versions are not known"),
+            Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
         self.render_status(&client.status())
     }
@@ -390,7 +390,7 @@ impl Registry {
         let builder = builder
             .set_buckets_for_metric(seconds, &SECONDS)
             .and_then(|builder| builder.set_buckets_for_metric(lease_ttls, &powers))
-            .expect("there are bounds, hence they can be set");
+            .expect("the bucket lists are not empty");
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
         Registry { recorder, handle }

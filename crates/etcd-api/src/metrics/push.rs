@@ -48,9 +48,9 @@ pub async fn push_metrics(
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
         let export = service.export(ExportMetricsServiceRequest { resource_metrics });
-        let late = |_| Err(Status::deadline_exceeded("no answer in time"));
+        let late = |_| Err(Status::deadline_exceeded("timed out"));
         let error = match timeout(EXPORT_TIMEOUT, export).await.unwrap_or_else(late) {
-            Ok(answer) => (answer.into_inner().partial_success)
+            Ok(response) => (response.into_inner().partial_success)
                 .filter(|partial| partial.rejected_data_points > 0)
                 .map(|partial| partial.error_message),
             Err(status) => {
@@ -142,7 +142,7 @@ impl Sample<'_> {
                         ..HistogramDataPoint::default()
                     });
                 }
-                let point = data_points.last_mut().expect("there is one now");
+                let point = data_points.last_mut().expect("a data point was just pushed");
                 if let Some(bound) = bound {
                     // Prometheus buckets are cumulative, OTLP buckets are not.
                     point.bucket_counts.push((value as u64).saturating_sub(point.count));

@@ -3,7 +3,7 @@
 //! ```text
 //!   a client's call, with `traceparent` ─▶ Traces ◀─ spans of the replica
 //!                                            └─ a queue, a thread ─▶ the collector
-//!   Metrics ── `metrics::push`, on a timer ───────────────────────────▶ the collector
+//!   Metrics ── `metrics::push`, on a timer ────────────────────────▶ the collector
 //! ```
 //!
 //! Nothing blocks on the collector. If it is slow or down, spans and metrics are dropped, and the
@@ -99,9 +99,9 @@ impl FailureLog {
         let FailureLog { what, address, is_failing } = self;
         match (is_failing.swap(error.is_some(), Ordering::Relaxed), error) {
             (false, Some(error)) => {
-                tracing::warn!(%address, error, "{what} are lost: the collector does not take them");
+                tracing::warn!(%address, error, "{what} are lost: export to the collector failed");
             }
-            (true, None) => tracing::info!(%address, "the collector takes {what} again"),
+            (true, None) => tracing::info!(%address, "export of {what} recovered"),
             _ => {}
         }
     }

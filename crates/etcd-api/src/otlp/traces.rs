@@ -91,7 +91,7 @@ impl Traces {
         let provider = self.provider.clone();
         let shutdown = move || provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(shutdown).await {
-            tracing::warn!(%error, "the last traces are lost");
+            tracing::warn!(%error, "failed to flush the last traces");
         }
     }
 
@@ -171,8 +171,8 @@ impl CallSpan {
     pub fn end(mut self, code: Code) {
         let now = SystemTime::now();
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
-        let answer = self.trace.last_response().map(|start| ("answer", start, now));
-        for (name, start, end) in admission.into_iter().chain(answer) {
+        let response = self.trace.last_response().map(|start| ("answer", start, now));
+        for (name, start, end) in admission.into_iter().chain(response) {
             let parent = self.context;
             self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
         }

@@ -21,7 +21,7 @@ pub struct AuthService {
     authenticator: Arc<Authenticator>,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type Reply<T> = Result<Response<T>, Status>;
 type Header = Option<wire::ResponseHeader>;
 
 impl AuthService {
@@ -54,7 +54,7 @@ impl Auth for AuthService {
     async fn authenticate(
         &self,
         request: Request<wire::AuthenticateRequest>,
-    ) -> Answer<wire::AuthenticateResponse> {
+    ) -> Reply<wire::AuthenticateResponse> {
         self.context.admit(&request, OnLearner::Reject)?;
         let wire::AuthenticateRequest { name, password } = request.get_ref();
         let remote = Remote::of(request.extensions());
@@ -65,7 +65,7 @@ impl Auth for AuthService {
     async fn auth_status(
         &self,
         request: Request<wire::AuthStatusRequest>,
-    ) -> Answer<wire::AuthStatusResponse> {
+    ) -> Reply<wire::AuthStatusResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.ready().await.map_err(status::of_error)?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
@@ -80,7 +80,7 @@ impl Auth for AuthService {
     async fn auth_enable(
         &self,
         request: Request<wire::AuthEnableRequest>,
-    ) -> Answer<wire::AuthEnableResponse> {
+    ) -> Reply<wire::AuthEnableResponse> {
         let header = self.change(&request, AuthChange::SetEnabled(true)).await?;
         Ok(Response::new(wire::AuthEnableResponse { header }))
     }
@@ -88,7 +88,7 @@ impl Auth for AuthService {
     async fn auth_disable(
         &self,
         request: Request<wire::AuthDisableRequest>,
-    ) -> Answer<wire::AuthDisableResponse> {
+    ) -> Reply<wire::AuthDisableResponse> {
         let header = self.change(&request, AuthChange::SetEnabled(false)).await?;
         Ok(Response::new(wire::AuthDisableResponse { header }))
     }
@@ -96,7 +96,7 @@ impl Auth for AuthService {
     async fn user_add(
         &self,
         request: Request<wire::AuthUserAddRequest>,
-    ) -> Answer<wire::AuthUserAddResponse> {
+    ) -> Reply<wire::AuthUserAddResponse> {
         let wire::AuthUserAddRequest { name: user, password, options, hashed_password } =
             request.get_ref().clone();
         let password_hash = match options {
@@ -114,7 +114,7 @@ impl Auth for AuthService {
     async fn user_change_password(
         &self,
         request: Request<wire::AuthUserChangePasswordRequest>,
-    ) -> Answer<wire::AuthUserChangePasswordResponse> {
+    ) -> Reply<wire::AuthUserChangePasswordResponse> {
         let wire::AuthUserChangePasswordRequest { name: user, password, hashed_password } =
             request.get_ref().clone();
         let password_hash =
@@ -127,7 +127,7 @@ impl Auth for AuthService {
     async fn user_delete(
         &self,
         request: Request<wire::AuthUserDeleteRequest>,
-    ) -> Answer<wire::AuthUserDeleteResponse> {
+    ) -> Reply<wire::AuthUserDeleteResponse> {
         let wire::AuthUserDeleteRequest { name: user } = request.get_ref().clone();
         let header = self.change(&request, AuthChange::DeleteUser { user }).await?;
         Ok(Response::new(wire::AuthUserDeleteResponse { header }))
@@ -136,7 +136,7 @@ impl Auth for AuthService {
     async fn user_grant_role(
         &self,
         request: Request<wire::AuthUserGrantRoleRequest>,
-    ) -> Answer<wire::AuthUserGrantRoleResponse> {
+    ) -> Reply<wire::AuthUserGrantRoleResponse> {
         let wire::AuthUserGrantRoleRequest { user, role } = request.get_ref().clone();
         let header = self.change(&request, AuthChange::GrantRole { user, role }).await?;
         Ok(Response::new(wire::AuthUserGrantRoleResponse { header }))
@@ -145,7 +145,7 @@ impl Auth for AuthService {
     async fn user_revoke_role(
         &self,
         request: Request<wire::AuthUserRevokeRoleRequest>,
-    ) -> Answer<wire::AuthUserRevokeRoleResponse> {
+    ) -> Reply<wire::AuthUserRevokeRoleResponse> {
         let wire::AuthUserRevokeRoleRequest { name: user, role } = request.get_ref().clone();
         let header = self.change(&request, AuthChange::RevokeRole { user, role }).await?;
         Ok(Response::new(wire::AuthUserRevokeRoleResponse { header }))
@@ -154,7 +154,7 @@ impl Auth for AuthService {
     async fn role_add(
         &self,
         request: Request<wire::AuthRoleAddRequest>,
-    ) -> Answer<wire::AuthRoleAddResponse> {
+    ) -> Reply<wire::AuthRoleAddResponse> {
         let wire::AuthRoleAddRequest { name: role } = request.get_ref().clone();
         let header = self.change(&request, AuthChange::AddRole { role }).await?;
         Ok(Response::new(wire::AuthRoleAddResponse { header }))
@@ -163,7 +163,7 @@ impl Auth for AuthService {
     async fn role_delete(
         &self,
         request: Request<wire::AuthRoleDeleteRequest>,
-    ) -> Answer<wire::AuthRoleDeleteResponse> {
+    ) -> Reply<wire::AuthRoleDeleteResponse> {
         let wire::AuthRoleDeleteRequest { role } = request.get_ref().clone();
         let header = self.change(&request, AuthChange::DeleteRole { role }).await?;
         Ok(Response::new(wire::AuthRoleDeleteResponse { header }))
@@ -172,7 +172,7 @@ impl Auth for AuthService {
     async fn role_grant_permission(
         &self,
         request: Request<wire::AuthRoleGrantPermissionRequest>,
-    ) -> Answer<wire::AuthRoleGrantPermissionResponse> {
+    ) -> Reply<wire::AuthRoleGrantPermissionResponse> {
         let wire::AuthRoleGrantPermissionRequest { name: role, perm } = request.get_ref().clone();
         let permission =
             read_permission(perm.as_ref()).map_err(|error| status::of_error(error.into()))?;
@@ -184,7 +184,7 @@ impl Auth for AuthService {
     async fn role_revoke_permission(
         &self,
         request: Request<wire::AuthRoleRevokePermissionRequest>,
-    ) -> Answer<wire::AuthRoleRevokePermissionResponse> {
+    ) -> Reply<wire::AuthRoleRevokePermissionResponse> {
         let wire::AuthRoleRevokePermissionRequest { role, key, range_end } =
             request.get_ref().clone();
         let range = KeyRange { key, range_end };
@@ -195,7 +195,7 @@ impl Auth for AuthService {
     async fn user_list(
         &self,
         request: Request<wire::AuthUserListRequest>,
-    ) -> Answer<wire::AuthUserListResponse> {
+    ) -> Reply<wire::AuthUserListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let users = context.client.users().await.map_err(status::of_error)?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
@@ -204,7 +204,7 @@ impl Auth for AuthService {
     async fn role_list(
         &self,
         request: Request<wire::AuthRoleListRequest>,
-    ) -> Answer<wire::AuthRoleListResponse> {
+    ) -> Reply<wire::AuthRoleListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let roles = context.client.roles().await.map_err(status::of_error)?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
@@ -213,7 +213,7 @@ impl Auth for AuthService {
     async fn user_get(
         &self,
         request: Request<wire::AuthUserGetRequest>,
-    ) -> Answer<wire::AuthUserGetResponse> {
+    ) -> Reply<wire::AuthUserGetResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let roles =
             context.client.roles_of(&request.get_ref().name).await.map_err(status::of_error)?;
@@ -223,7 +223,7 @@ impl Auth for AuthService {
     async fn role_get(
         &self,
         request: Request<wire::AuthRoleGetRequest>,
-    ) -> Answer<wire::AuthRoleGetResponse> {
+    ) -> Reply<wire::AuthRoleGetResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let perm = context
             .client

@@ -35,7 +35,8 @@ impl Cluster for ClusterService {
             true => Consistency::Linearizable,
             false => Consistency::Serializable,
         };
-        let (header, members) = self.answer(context.client.members(consistency).await)?;
+        let (header, members) =
+            self.header_and_members(context.client.members(consistency).await)?;
         Ok(Response::new(wire::MemberListResponse { header, members }))
     }
 
@@ -60,7 +61,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let left = context.client.member_remove(NodeId(request.get_ref().id)).await;
-        let (header, members) = self.answer(left)?;
+        let (header, members) = self.header_and_members(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
     }
 
@@ -71,7 +72,7 @@ impl Cluster for ClusterService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let updated = context.client.member_update(NodeId(id), peer_ur_ls).await;
-        let (header, members) = self.answer(updated)?;
+        let (header, members) = self.header_and_members(updated)?;
         Ok(Response::new(wire::MemberUpdateResponse { header, members }))
     }
 
@@ -81,18 +82,21 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let promoted = context.client.member_promote(NodeId(request.get_ref().id)).await;
-        let (header, members) = self.answer(promoted)?;
+        let (header, members) = self.header_and_members(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))
     }
 }
 
 impl ClusterService {
     /// The header and the members of a response.
-    fn answer(&self, outcome: Result<Vec<MemberStatus>, Error>) -> Result<Answer, Status> {
+    fn header_and_members(
+        &self,
+        outcome: Result<Vec<MemberStatus>, Error>,
+    ) -> Result<HeaderAndMembers, Status> {
         let members = outcome.map_err(status::of_error)?;
         let members = members.into_iter().map(convert::member).collect();
         Ok((Some(self.context.header(0)), members))
     }
 }
 
-type Answer = (Option<wire::ResponseHeader>, Vec<wire::Member>);
+type HeaderAndMembers = (Option<wire::ResponseHeader>, Vec<wire::Member>);

@@ -40,11 +40,11 @@ impl Kv for KvService {
         let prepared = client.prepare_range(range, consistency).await.map_err(status::of_error)?;
         let permit =
             if prepared.is_large() { Some(context.read_permit(&unread).await?) } else { None };
-        let (answer, permit) =
+        let (result, permit) =
             client.read_range(prepared, permit).await.map_err(status::of_error)?;
         context.metrics.count_range();
-        let header = context.header(answer.revision);
-        let response = context.respond(convert::range_response(answer, header), &unread);
+        let header = context.header(result.revision);
+        let response = context.respond(convert::range_response(result, header), &unread);
         // The response is counted as unread now; see `Context::read_permit`.
         drop(permit);
         Ok(response)
@@ -56,7 +56,7 @@ impl Kv for KvService {
     ) -> Result<Response<Chunks>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
-        let chunks = range_stream::answer(context.into_owned(), request.into_inner(), unread);
+        let chunks = range_stream::start(context.into_owned(), request.into_inner(), unread);
         chunks.map(Response::new)
     }
 
@@ -67,10 +67,10 @@ impl Kv for KvService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let unread = UnreadBytes::of(request.extensions());
         let put = requests::put(request.into_inner());
-        let answer = context.client.put_with(put).await;
-        let answer = answer.map_err(|error| context.write_error(error))?;
-        let header = context.header(answer.revision);
-        Ok(context.respond(convert::put_response(answer, header), &unread))
+        let result = context.client.put_with(put).await;
+        let result = result.map_err(|error| context.write_error(error))?;
+        let header = context.header(result.revision);
+        Ok(context.respond(convert::put_response(result, header), &unread))
     }
 
     async fn delete_range(
@@ -83,11 +83,11 @@ impl Kv for KvService {
         let prepared = context.client.prepare_deletion(delete).await;
         let prepared = prepared.map_err(|error| context.write_error(error))?;
         let permit = context.txn_permit(&unread, prepared.read_size).await?;
-        let answer = context.client.execute_deletion(prepared).await;
-        let answer = answer.map_err(|error| context.write_error(error))?;
-        let header = context.header(answer.revision);
-        let answer = convert::delete_range_response(answer, header);
-        let response = context.respond(answer, &unread);
+        let result = context.client.execute_deletion(prepared).await;
+        let result = result.map_err(|error| context.write_error(error))?;
+        let header = context.header(result.revision);
+        let result = convert::delete_range_response(result, header);
+        let response = context.respond(result, &unread);
         drop(permit);
         Ok(response)
     }
@@ -104,10 +104,10 @@ impl Kv for KvService {
         let prepared = context.client.prepare_txn(txn, consistency).await;
         let prepared = prepared.map_err(|error| context.write_error(error))?;
         let permit = context.txn_permit(&unread, prepared.read_size).await?;
-        let answer = context.client.execute_txn(prepared, permit).await;
-        let (answer, permit) = answer.map_err(|error| context.write_error(error))?;
-        let header = context.header(answer.revision);
-        let response = context.respond(convert::txn_response(answer, header), &unread);
+        let result = context.client.execute_txn(prepared, permit).await;
+        let (result, permit) = result.map_err(|error| context.write_error(error))?;
+        let header = context.header(result.revision);
+        let response = context.respond(convert::txn_response(result, header), &unread);
         drop(permit);
         Ok(response)
     }
@@ -118,9 +118,9 @@ impl Kv for KvService {
     ) -> Result<Response<wire::CompactionResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
-        let answer = context.client.compact(revision, physical).await;
-        let answer = answer.map_err(|error| context.write_error(error))?;
-        let header = Some(context.header(answer.revision));
+        let result = context.client.compact(revision, physical).await;
+        let result = result.map_err(|error| context.write_error(error))?;
+        let header = Some(context.header(result.revision));
         Ok(Response::new(wire::CompactionResponse { header }))
     }
 }

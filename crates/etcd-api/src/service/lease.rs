@@ -81,14 +81,14 @@ impl Lease for LeaseService {
         let of_connection = of_connection.map_err(|Overloaded| status::too_many_requests())?;
         let permit = Arc::clone(&self.streams).try_acquire_owned();
         let permit = permit.map_err(|_| status::too_many_requests())?;
-        let (sender, answers) = mpsc::channel(1);
+        let (sender, responses) = mpsc::channel(1);
         let end = context.end_of_stream(request.metadata());
         let context = context.into_owned();
         tokio::spawn(async move {
             serve_renewals(context, request.into_inner(), end, sender).await;
             drop((permit, of_connection));
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 
     async fn lease_time_to_live(
@@ -112,7 +112,7 @@ impl Lease for LeaseService {
             (found, permit) = (read.map(|keys| (time, keys)), returned_permit);
         }
         let header = Some(context.header(client.revision()));
-        let answer = match found {
+        let response = match found {
             Some((time, keys)) => wire::LeaseTimeToLiveResponse {
                 header,
                 id,
@@ -124,9 +124,9 @@ impl Lease for LeaseService {
                 wire::LeaseTimeToLiveResponse { header, id, ttl: NO_LEASE, ..Default::default() }
             }
         };
-        let answer = context.respond(answer, &unread);
+        let response = context.respond(response, &unread);
         drop(permit);
-        Ok(answer)
+        Ok(response)
     }
 
     async fn lease_leases(
@@ -140,9 +140,9 @@ impl Lease for LeaseService {
         let (leases, permit) = client.read_leases(Some(permit)).await.map_err(status::of_error)?;
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
         let header = Some(context.header(client.revision()));
-        let answer = context.respond(wire::LeaseLeasesResponse { header, leases }, &unread);
+        let response = context.respond(wire::LeaseLeasesResponse { header, leases }, &unread);
         drop(permit);
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -155,13 +155,13 @@ async fn serve_renewals(
     context: Context,
     mut requests: Streaming<wire::LeaseKeepAliveRequest>,
     end: impl Future<Output = Status>,
-    answers: mpsc::Sender<Result<wire::LeaseKeepAliveResponse, Status>>,
+    responses: mpsc::Sender<Result<wire::LeaseKeepAliveResponse, Status>>,
 ) {
     let mut end = std::pin::pin!(end);
     let mut renewals: VecDeque<Renewal> = VecDeque::new();
     let mut is_open = true;
     while is_open || !renewals.is_empty() {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             status = &mut end => Err(status),
             request = requests.message(), if is_open && renewals.len() < MAX_RENEWALS => {
                 match request {
@@ -177,12 +177,12 @@ async fn serve_renewals(
                     Err(status) => Err(status),
                 }
             }
-            answer = first(&mut renewals) => answer,
+            response = first(&mut renewals) => response,
             // The client has disconnected.
-            () = answers.closed() => return,
+            () = responses.closed() => return,
         };
-        let is_last = answer.is_err();
-        if answers.send(answer).await.is_err() || is_last {
+        let is_last = response.is_err();
+        if responses.send(response).await.is_err() || is_last {
             return;
         }
     }
@@ -191,9 +191,9 @@ async fn serve_renewals(
 /// Waits for the first renewal, and removes it.
 async fn first(renewals: &mut VecDeque<Renewal>) -> Result<wire::LeaseKeepAliveResponse, Status> {
     let Some(renewal) = renewals.front_mut() else { return std::future::pending().await };
-    let answer = renewal.await;
+    let response = renewal.await;
     renewals.pop_front();
-    answer.unwrap_or_else(|_| Err(status::stopped()))
+    response.unwrap_or_else(|_| Err(status::stopped()))
 }
 
 async fn renew(context: Context, id: i64) -> Result<wire::LeaseKeepAliveResponse, Status> {

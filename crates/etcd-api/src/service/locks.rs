@@ -136,13 +136,13 @@ impl Election for LockService {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
-        let (sender, answers) = mpsc::channel(1);
+        let (sender, responses) = mpsc::channel(1);
         let context = context.into_owned();
         let mut observer = context.client.observe(request.into_inner().name);
         let observe = async move {
             let mut end = std::pin::pin!(end);
             loop {
-                let answer = tokio::select! {
+                let response = tokio::select! {
                     () = sender.closed() => return,
                     status = &mut end => Err(status),
                     elected = observer.next_with_revision() => match elected {
@@ -153,14 +153,14 @@ impl Election for LockService {
                         Err(error) => Err(of_lock_error(error)),
                     },
                 };
-                let is_last = answer.is_err();
-                if sender.send(answer).await.is_err() || is_last {
+                let is_last = response.is_err();
+                if sender.send(response).await.is_err() || is_last {
                     return;
                 }
             }
         };
         tokio::spawn(observe);
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 
     async fn resign(

@@ -29,7 +29,7 @@ impl MaintenanceService {
     }
 
     /// Executes an alarm request, and returns the alarms it lists or changes.
-    async fn answer_alarm(
+    async fn execute_alarm(
         &self,
         client: &Client,
         request: &wire::AlarmRequest,
@@ -87,7 +87,7 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::AlarmRequest>,
     ) -> Result<Response<wire::AlarmResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let alarms = self.answer_alarm(&context.client, request.get_ref()).await?;
+        let alarms = self.execute_alarm(&context.client, request.get_ref()).await?;
         let header = Some(context.header(context.client.revision()));
         let alarms = alarms.into_iter().map(convert::alarm).collect();
         Ok(Response::new(wire::AlarmResponse { header, alarms }))
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_a_leader_says_so() {
+    fn a_node_without_a_leader_reports_it() {
         let mut status = NodeStatus {
             header: Header { cluster: 1, member: NodeId(2), term: Term(3) },
             role: RoleName::Follower,

@@ -176,7 +176,7 @@ impl Context {
         let permit = Arc::clone(permits).acquire_owned().await;
         let permit = permit.map_err(|_closed| status::of_error(Error::Stopped))?;
         let open = self.metrics.open_requests();
-        let checked = open.admit_large_answer(unread.get(), &self.limits);
+        let checked = open.admit_large_response(unread.get(), &self.limits);
         checked.map_err(|Overloaded| status::too_many_requests())?;
         Ok(permit)
     }

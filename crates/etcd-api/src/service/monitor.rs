@@ -37,7 +37,7 @@ const WRITES_AGE: Duration = Duration::from_millis(500);
 /// Space usage is cached for at least this long, and for at least [`SPACE_AGE_FACTOR`] times as
 /// long as counting it took.
 const SPACE_AGE: Duration = Duration::from_secs(10);
-const SPACE_PAUSE: u32 = 20;
+const SPACE_AGE_FACTOR: u32 = 20;
 
 /// How long a request waits for a recount.
 const SPACE_WAIT: Duration = Duration::from_millis(500);
@@ -104,7 +104,7 @@ impl MonitorService {
         }
         let status = client.fetch_status(member, STATUS_TIMEOUT).await;
         let status = status.map_err(|error| error.to_string())?;
-        wire::MemberStatus::decode(status).map_err(|error| format!("invalid answer: {error}"))
+        wire::MemberStatus::decode(status).map_err(|error| format!("invalid response: {error}"))
     }
 
     /// The recent writes. Concurrent requests share one result.
@@ -126,16 +126,15 @@ impl MonitorService {
     /// The last counted space usage. Starts a recount if it is stale.
     async fn space(&self) -> Option<Arc<Space>> {
         let mut result = self.space.subscribe();
-        let is_recent = result
-            .borrow()
-            .as_ref()
-            .is_some_and(|space| space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_PAUSE));
+        let is_recent = result.borrow().as_ref().is_some_and(|space| {
+            space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_AGE_FACTOR)
+        });
         if !is_recent && let Ok(counting) = Arc::clone(&self.counting).try_lock_owned() {
             let (client, space) = (self.context.client.clone(), self.space.clone());
             tokio::spawn(async move {
                 match count_space(&client).await {
                     Ok(counted) => drop(space.send_replace(Some(Arc::new(counted)))),
-                    Err(error) => tracing::warn!(%error, "the space of the keys is not counted"),
+                    Err(error) => tracing::warn!(%error, "failed to count space usage"),
                 }
                 drop(counting);
             });
@@ -154,14 +153,14 @@ async fn count_space(client: &Client) -> Result<Space, Error> {
     let began = Instant::now();
     let (mut counter, mut next) = (PrefixCounter::default(), Some(Bytes::new()));
     while let Some(start) = next {
-        let piece_began = Instant::now();
+        let batch_began = Instant::now();
         let read = move |view: &KvView| {
             let next = view.count_space(&start, &mut counter);
             Ok((next.map_err(|error| Error::Storage(error.to_string()))?, counter))
         };
         ((next, counter), _) = client.read_latest(None, read).await?;
         if next.is_some() {
-            sleep(piece_began.elapsed()).await;
+            sleep(batch_began.elapsed()).await;
         }
     }
     Ok(Space { summary: counter.finish(), counted: Instant::now(), took: began.elapsed() })

@@ -30,14 +30,14 @@ const FIRST_KEYS: i64 = 10;
 /// How many chunks may be queued for a slow client before reading pauses.
 const QUEUE_LENGTH: usize = 2;
 
-/// The chunks of one answer.
+/// The chunks of one response.
 pub type Chunks = BoxStream<wire::RangeStreamResponse>;
 
 /// A queued chunk. It counts as unread until it is dequeued.
 type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadResponse>);
 
 /// Streams a range in chunks.
-pub fn answer(
+pub fn start(
     context: Context,
     request: wire::RangeRequest,
     unread: Arc<UnreadBytes>,
@@ -143,28 +143,28 @@ impl RangeChunks<'_> {
             .await
             .map_err(status::of_error)?;
         let permit = self.context.read_permit(unread).await?;
-        let (answer, _permit) =
+        let (response, _permit) =
             client.read_range(prepared, Some(permit)).await.map_err(status::of_error)?;
         if !self.has_begun() {
             self.context.metrics.count_range();
-            self.began_at = answer.revision;
-            self.count = answer.count;
+            self.began_at = response.revision;
+            self.count = response.count;
             if self.request.revision <= 0 {
-                self.request.revision = answer.revision;
+                self.request.revision = response.revision;
             }
         }
-        let keys = answer.kvs.len() as i64;
+        let keys = response.kvs.len() as i64;
         self.sent += keys;
         self.left -= keys;
-        let is_last = self.request.count_only || !answer.more || self.left <= 0;
+        let is_last = self.request.count_only || !response.more || self.left <= 0;
         if !is_last {
-            self.advance(&answer);
+            self.advance(&response);
         }
         let chunk = wire::RangeResponse {
             header: is_last.then(|| self.context.header(self.began_at)),
-            more: is_last && answer.more,
+            more: is_last && response.more,
             count: if is_last { self.count } else { 0 },
-            kvs: convert::key_values(answer.kvs),
+            kvs: convert::key_values(response.kvs),
         };
         let chunk = wire::RangeStreamResponse { range_response: Some(chunk) };
         let counted = self.context.count_unread(&chunk, unread);
@@ -172,22 +172,22 @@ impl RangeChunks<'_> {
     }
 
     /// Continues after the last key, with a limit that brings the chunk size closer to the target.
-    fn advance(&mut self, answer: &RangeResponse) {
-        let Some(last) = answer.kvs.last() else { return };
+    fn advance(&mut self, response: &RangeResponse) {
+        let Some(last) = response.kvs.last() else { return };
         let mut next = last.key.to_vec();
         next.push(0);
         self.request.range.key = next.into();
-        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         self.request.limit =
             next_limit(self.request.limit, bytes, self.context.chunk_bytes).min(self.left);
     }
 }
 
 /// Doubles or halves the limit if the last chunk was much smaller or larger than the target.
-fn next_limit(limit: i64, bytes: usize, intended: usize) -> i64 {
-    if bytes < intended / 2 {
+fn next_limit(limit: i64, bytes: usize, target: usize) -> i64 {
+    if bytes < target / 2 {
         limit.saturating_mul(2)
-    } else if bytes / 2 > intended {
+    } else if bytes / 2 > target {
         (limit / 2).max(1)
     } else {
         limit
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_grow_and_shrink_towards_the_intended_size() {
+    fn chunks_grow_and_shrink_towards_the_target_size() {
         assert_eq!(next_limit(10, 100, 1000), 20);
         assert_eq!(next_limit(10, 700, 1000), 10);
         assert_eq!(next_limit(10, 2500, 1000), 5);

@@ -21,7 +21,7 @@ use wire::watch_request::RequestUnion;
 use super::{Context, OnLearner, StreamEnd};
 use crate::{convert, status};
 
-/// The id in answers that are not about a single watcher.
+/// The id in responses that are not about a single watcher.
 const NO_WATCHER: i64 = -1;
 
 /// Streams changes to keys.
@@ -47,12 +47,12 @@ impl Watch for WatchService {
         let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Response::new(Box::pin(Answers {
+        Ok(Response::new(Box::pin(Responses {
             end: context.end_of_stream(request.metadata()),
             watches: context.client.watch_stream(),
             fragmented: BTreeSet::new(),
             progress,
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             requests: Some(request.into_inner()),
             context: context.into_owned(),
         })))
@@ -68,21 +68,21 @@ fn with_jitter(interval: Duration) -> Duration {
 }
 
 /// The responses on one stream. Polling it also reads the client's requests.
-struct Answers {
+struct Responses {
     context: Context,
     /// `None` once the client has closed its side. The watchers continue.
     requests: Option<Streaming<wire::WatchRequest>>,
     watches: NodeWatchStream,
-    /// The watchers whose answers may come in fragments.
+    /// The watchers whose responses may come in fragments.
     fragmented: BTreeSet<i64>,
     /// The timer for progress notifications.
     progress: Interval,
-    /// Answers that are not sent yet.
-    answers: VecDeque<wire::WatchResponse>,
+    /// Responses that are not sent yet.
+    responses: VecDeque<wire::WatchResponse>,
     end: StreamEnd,
 }
 
-impl Stream for Answers {
+impl Stream for Responses {
     type Item = Result<wire::WatchResponse, Status>;
 
     fn poll_next(
@@ -91,8 +91,8 @@ impl Stream for Answers {
     ) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            if let Some(answer) = this.answers.pop_front() {
-                return Poll::Ready(Some(Ok(answer)));
+            if let Some(response) = this.responses.pop_front() {
+                return Poll::Ready(Some(Ok(response)));
             }
             if let Poll::Ready(status) = this.end.as_mut().poll(context) {
                 return Poll::Ready(Some(Err(status)));
@@ -108,7 +108,7 @@ impl Stream for Answers {
             }
             if let Poll::Ready(update) = this.watches.poll(context) {
                 match update {
-                    Ok(StreamItem::Update(update)) => this.answer(update),
+                    Ok(StreamItem::Update(update)) => this.on_update(update),
                     Ok(StreamItem::Denied { watcher }) => this.deny(watcher),
                     // On this code, clients log in again and resume their watches on a new stream.
                     Err(error) if error.auth().is_some() => {
@@ -125,7 +125,7 @@ impl Stream for Answers {
     }
 }
 
-impl Answers {
+impl Responses {
     fn handle(&mut self, request: wire::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(request),
@@ -136,17 +136,17 @@ impl Answers {
     }
 
     fn cancel(&mut self, id: i64) {
-        // As in etcd, there is no answer if there is no such watcher.
+        // As in etcd, there is no response if there is no such watcher.
         if self.watches.watchers.remove(id) {
             self.fragmented.remove(&id);
-            self.answers.push_back(wire::WatchResponse { canceled: true, ..self.at_latest(id) });
+            self.responses.push_back(wire::WatchResponse { canceled: true, ..self.at_latest(id) });
         }
     }
 
     fn deny(&mut self, id: i64) {
         self.fragmented.remove(&id);
         let cancel_reason = cancel_reason(&AuthError::PermissionDenied.into());
-        self.answers.push_back(wire::WatchResponse {
+        self.responses.push_back(wire::WatchResponse {
             canceled: true,
             cancel_reason,
             ..self.at_latest(id)
@@ -157,7 +157,7 @@ impl Answers {
         let (id, is_fragmented) = (request.watch_id, request.fragment);
         let starts_now = request.start_revision == 0;
         let latest = self.context.client.revision();
-        let answer = match self.watches.add(id, requests::watch(request)) {
+        let response = match self.watches.add(id, requests::watch(request)) {
             Ok(id) => {
                 // A client that reconnects resumes after this revision.
                 let start = self.watches.watchers.start_revision(id).filter(|_| starts_now);
@@ -174,10 +174,10 @@ impl Answers {
                 ..self.at_latest(NO_WATCHER)
             },
         };
-        self.answers.push_back(answer);
+        self.responses.push_back(response);
     }
 
-    /// An answer at the latest revision.
+    /// A response at the latest revision.
     fn at_latest(&self, watch_id: i64) -> wire::WatchResponse {
         self.at(watch_id, self.context.client.revision())
     }
@@ -187,27 +187,27 @@ impl Answers {
         wire::WatchResponse { header, watch_id, ..Default::default() }
     }
 
-    fn answer(&mut self, update: WatchUpdate) {
+    fn on_update(&mut self, update: WatchUpdate) {
         match update {
             WatchUpdate::Events { watcher, revision, events } => {
                 let events = events.into_iter().map(convert::event).collect();
-                let answer = wire::WatchResponse { events, ..self.at(watcher, revision) };
+                let response = wire::WatchResponse { events, ..self.at(watcher, revision) };
                 match self.fragmented.contains(&watcher) {
-                    true => self.answers.extend(fragments(answer, self.context.message_bytes)),
-                    false => self.answers.push_back(answer),
+                    true => self.responses.extend(fragments(response, self.context.message_bytes)),
+                    false => self.responses.push_back(response),
                 }
             }
             WatchUpdate::Progress { watcher, revision } => {
-                self.answers.push_back(self.at(watcher.unwrap_or(NO_WATCHER), revision));
+                self.responses.push_back(self.at(watcher.unwrap_or(NO_WATCHER), revision));
             }
             WatchUpdate::Compacted { watcher, compact_revision } => {
                 self.fragmented.remove(&watcher);
                 // As in etcd, the header has no revision.
-                let answer = self.at(watcher, 0);
-                self.answers.push_back(wire::WatchResponse {
+                let response = self.at(watcher, 0);
+                self.responses.push_back(wire::WatchResponse {
                     canceled: true,
                     compact_revision,
-                    ..answer
+                    ..response
                 });
             }
         }
@@ -223,26 +223,26 @@ fn cancel_reason(error: &Error) -> String {
 }
 
 /// Splits a response into fragments smaller than `max_bytes`, as far as its events allow.
-fn fragments(mut answer: wire::WatchResponse, max_bytes: usize) -> Vec<wire::WatchResponse> {
-    if answer.encoded_len() < max_bytes {
-        return vec![answer];
+fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::WatchResponse> {
+    if response.encoded_len() < max_bytes {
+        return vec![response];
     }
-    let events = std::mem::take(&mut answer.events);
-    answer.fragment = true;
-    let empty_bytes = answer.encoded_len();
-    let (mut fragments, mut bytes) = (vec![answer.clone()], empty_bytes);
+    let events = std::mem::take(&mut response.events);
+    response.fragment = true;
+    let empty_bytes = response.encoded_len();
+    let (mut fragments, mut bytes) = (vec![response.clone()], empty_bytes);
     for event in events {
         let event_bytes = event.encoded_len();
         // Each event has a tag of one byte and its length.
         let added = 1 + prost::length_delimiter_len(event_bytes) + event_bytes;
         if bytes > empty_bytes && bytes + added >= max_bytes {
-            fragments.push(answer.clone());
+            fragments.push(response.clone());
             bytes = empty_bytes;
         }
-        fragments.last_mut().expect("there is a first one").events.push(event);
+        fragments.last_mut().expect("there is at least one fragment").events.push(event);
         bytes += added;
     }
-    fragments.last_mut().expect("there is a first one").fragment = false;
+    fragments.last_mut().expect("there is at least one fragment").fragment = false;
     fragments
 }
 
@@ -252,7 +252,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(value_bytes: &[usize]) -> wire::WatchResponse {
+    fn response(value_bytes: &[usize]) -> wire::WatchResponse {
         let event = |bytes: &usize| {
             let kv = mvccpb::KeyValue { value: vec![0; *bytes].into(), ..Default::default() };
             mvccpb::Event { kv: Some(kv), ..Default::default() }
@@ -262,8 +262,8 @@ mod tests {
     }
 
     #[test]
-    fn a_large_answer_is_divided_between_events() {
-        let parts = fragments(answer(&[100, 100, 500, 10, 10]), 300);
+    fn a_large_response_is_split_between_events() {
+        let parts = fragments(response(&[100, 100, 500, 10, 10]), 300);
         let counts: Vec<usize> = parts.iter().map(|part| part.events.len()).collect();
         assert_eq!(counts, [2, 1, 2], "a large event has a fragment of its own");
         let marks: Vec<bool> = parts.iter().map(|part| part.fragment).collect();
@@ -273,8 +273,8 @@ mod tests {
     }
 
     #[test]
-    fn a_small_answer_is_not_divided() {
-        assert_eq!(fragments(answer(&[100, 100]), 300), [answer(&[100, 100])]);
-        assert_eq!(fragments(answer(&[500]), 300), [answer(&[500])], "it has a single event");
+    fn a_small_response_is_not_split() {
+        assert_eq!(fragments(response(&[100, 100]), 300), [response(&[100, 100])]);
+        assert_eq!(fragments(response(&[500]), 300), [response(&[500])], "it has a single event");
     }
 }

@@ -77,7 +77,7 @@ async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
     assert!(log.starts_with("balsa dev: n1 ended (exit status: 1)"), "{log}");
-    assert!(log.contains("the node does not start"), "{log}");
+    assert!(log.contains("the node failed to start"), "{log}");
     assert!(!log.contains("a line of long ago"), "{log}");
 }
 
@@ -110,7 +110,7 @@ async fn a_port_of_another_process_is_reported() {
     let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
-    assert!(log.starts_with(&format!("balsa dev: cannot listen at {ip}:2380: ")), "{log}");
+    assert!(log.starts_with(&format!("balsa dev: cannot listen on {ip}:2380: ")), "{log}");
     assert!(log.contains("--base-port"), "{log}");
     drop(taken);
 }
@@ -134,7 +134,7 @@ async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
     // With another directory, it still needs the same ports as the first.
     let mut third = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(third.ended().await.code(), Some(1));
-    assert!(third.log().contains(&format!("cannot listen at {ip}:2379")), "{}", third.log());
+    assert!(third.log().contains(&format!("cannot listen on {ip}:2379")), "{}", third.log());
     first.stop().await;
 }
 

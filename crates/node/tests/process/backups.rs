@@ -205,8 +205,8 @@ async fn incomplete_sources_and_used_directories_are_rejected() {
     reject("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's WAL is corrupt");
 
     succeed(&directory, "head -c 32768 db >short; (head -c -33 db; echo; tail -c 32 db) >damaged");
-    reject("balsa restore n1", "needs --from-data-dir");
-    reject("balsa restore --from-data-dir .", "no data directory of etcd");
+    reject("balsa restore n1", "use --from-data-dir");
+    reject("balsa restore --from-data-dir .", "not an etcd data directory");
     reject("balsa restore short", "it does not end with a SHA-256");
     reject("balsa restore damaged", "its SHA-256 does not match");
     reject("balsa restore db --data-dir n1", "it is not empty");

@@ -162,14 +162,14 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     );
 
     cluster.add_flags(0, "--discovery-password=wrong");
-    expect_rejection(&mut cluster, 0, "the login is rejected");
+    expect_rejection(&mut cluster, 0, "login failed");
     cluster.add_flags(0, "--discovery-password=pw");
     cluster.start_all().await;
 
     // A cluster of one has no other initial member that could reject a wiped member.
     cluster.kill_node(0);
     fs::remove_dir_all(cluster.directory().join("n1")).expect("it can be removed");
-    expect_rejection(&mut cluster, 0, "has founded a cluster with this token before");
+    expect_rejection(&mut cluster, 0, "has already bootstrapped a cluster with this token");
 }
 
 #[cfg(feature = "rocksdb")]

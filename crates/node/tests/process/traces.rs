@@ -154,7 +154,7 @@ async fn an_export_whose_answer_never_ends_is_given_up() {
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
     client.put(traced(put(), 1, true)).await.expect("it is done");
     cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
-    cluster.wait_for_log(0, &["metrics are lost", "no answer in time"]).await;
+    cluster.wait_for_log(0, &["metrics are lost", "timed out"]).await;
 }
 
 /// A spawned task writes the key of a lock. That task must continue the trace of the call.

@@ -32,24 +32,24 @@ enum DevError {
     #[error("{what}: {error}")]
     System { what: String, error: io::Error },
     #[error(
-        "a cluster runs in {directory} already (process {process}); stop it, or start this one \
-         beside it with another --data-dir and another --base-port"
+        "a cluster is already running in {directory} (process {process}); stop it, or start \
+         this one with another --data-dir and another --base-port"
     )]
     Busy { directory: String, process: String },
     #[error(
-        "{directory} holds the cluster {found}, and {asked} is asked for. Start the one that is \
-         there:\n\n  balsa dev {found} --data-dir {directory}\n\nor name another directory with \
+        "{directory} holds the cluster {found}, but {asked} was requested. Start the existing \
+         one:\n\n  balsa dev {found} --data-dir {directory}\n\nor name another directory with \
          --data-dir, or remove this one"
     )]
     Other { directory: String, found: String, asked: String },
     #[error(
-        "{directory} holds nodes, and does not say at which addresses: name another directory with \
+        "{directory} holds nodes whose addresses are not recorded: name another directory with \
          --data-dir, or remove this one"
     )]
     Foreign { directory: String },
     #[error(
-        "cannot listen at {address}: {error}; stop what runs there, or choose other ports with \
-         --base-port"
+        "cannot listen on {address}: {error}; stop the process that uses it, or choose other ports \
+         with --base-port"
     )]
     Taken { address: SocketAddr, error: io::Error },
     #[error("{name} ended ({status}); its log is {log}, and ends with:\n{last}")]
@@ -57,7 +57,7 @@ enum DevError {
     #[error("all nodes have ended")]
     AllEnded,
     #[error(
-        "{name} does not serve after {} s; its log is {log}, and ends with:\n{last}",
+        "{name} is not ready after {} s; its log is {log}, and ends with:\n{last}",
         START_TIMEOUT.as_secs()
     )]
     TooSlow { name: String, log: String, last: String },
@@ -68,7 +68,7 @@ pub fn run(settings: DevSettings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => runtime.block_on(run_cluster(&settings)),
-        Err(error) => Err(system("the runtime cannot be started")(error)),
+        Err(error) => Err(system("cannot start the runtime")(error)),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -80,7 +80,7 @@ pub fn run(settings: DevSettings) -> ExitCode {
 }
 
 async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
-    let no_signals = "signals cannot be received";
+    let no_signals = "cannot install signal handlers";
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system(no_signals))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(system(no_signals))?;
     let directory = Directory::lock(settings)?;
@@ -154,7 +154,7 @@ impl Cluster {
 
     /// The addresses of the nodes, and a command to try.
     fn describe(&self) -> String {
-        let mut text = String::from("The cluster serves.\n\n");
+        let mut text = String::from("The cluster is ready.\n\n");
         for node in &self.0 {
             text.push_str(&format!(
                 "  {}  http://{}  process {}  log {}\n",
@@ -166,7 +166,7 @@ impl Cluster {
         }
         let endpoints: Vec<String> = self.0.iter().map(|node| node.client.to_string()).collect();
         text.push_str(&format!(
-            "\nTry:\n\n  kvctl --endpoints {} put colour green\n\nCtrl-C stops all.\n",
+            "\nTry:\n\n  kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.\n",
             endpoints.join(",")
         ));
         text
@@ -199,7 +199,7 @@ impl Cluster {
         for node in &mut self.0 {
             while matches!(node.ended(), Ok(None)) {
                 if began.elapsed() > STOP_TIMEOUT {
-                    eprintln!("balsa dev: {} does not stop; it is killed", node.name);
+                    eprintln!("balsa dev: {} did not stop in time; killing it", node.name);
                     // This fails only if the child is gone.
                     let _ = node.child.kill();
                     let _ = node.child.wait();
@@ -227,7 +227,7 @@ const CLUSTER_FILE: &str = "cluster";
 /// ```text
 ///   balsa-dev/
 ///     lock        locked while a cluster runs here; has the id of its process
-///     cluster     the flags that the cluster was founded with
+///     cluster     the flags that the cluster was bootstrapped with
 ///     n1/ n2/ …   the data directories of the nodes
 ///     n1.log …    their logs
 /// ```
@@ -250,7 +250,7 @@ impl Directory {
     pub fn lock(settings: &DevSettings) -> Result<Directory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
-        made.map_err(system(format!("cannot make the directory {}", path.display())))?;
+        made.map_err(system(format!("cannot create the directory {}", path.display())))?;
         let lock = lock_dir(path)?;
         let record = path.join(CLUSTER_FILE);
         let is_used = record.exists();
@@ -326,7 +326,7 @@ impl Node {
         let opened = File::options().create(true).append(true).open(&log);
         let file = opened.map_err(system(format!("cannot open {}", log.display())))?;
         let log_start = file.metadata().map_or(0, |data| data.len());
-        let program = std::env::current_exe().map_err(system("this program is not found"))?;
+        let program = std::env::current_exe().map_err(system("cannot find the balsa binary"))?;
         let line = flags(settings, index);
         let command = format!("{} {}", program.display(), line.join(" "));
         let mut child = Command::new(program);
@@ -339,7 +339,7 @@ impl Node {
                 child.env_remove(variable);
             }
         }
-        let child = child.spawn().map_err(system(format!("{name} cannot be started")))?;
+        let child = child.spawn().map_err(system(format!("cannot start {name}")))?;
         let client = SocketAddr::new(settings.host, settings.client_port(index));
         Ok(Node { name, client, log, command, child, has_ended: false, log_start })
     }
@@ -347,7 +347,7 @@ impl Node {
     /// The exit status, if the node has exited.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>, DevError> {
         let status = self.child.try_wait();
-        let status = status.map_err(system(format!("{} cannot be looked at", self.name)))?;
+        let status = status.map_err(system(format!("cannot get the status of {}", self.name)))?;
         self.has_ended |= status.is_some();
         Ok(status)
     }
@@ -416,30 +416,35 @@ mod tests {
     fn settings(directory: &Path, line: &str) -> DevSettings {
         let words = line.split_whitespace().map(str::to_owned);
         let words = words.chain(["--data-dir".to_owned(), directory.display().to_string()]);
-        DevSettings::read(words).expect("the flags are valid").expect("not help")
+        DevSettings::read(words)
+            .expect("the flags are valid")
+            .expect("the flags do not ask for help")
     }
 
     #[test]
     fn only_one_cluster_can_use_a_directory() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let ours = settings(directory.path(), "--nodes 3");
-        let taken = Directory::lock(&ours).expect("it is free");
+        let taken = Directory::lock(&ours).expect("lock an unused directory");
         assert!(!taken.is_used);
         let Err(DevError::Busy { process, .. }) = Directory::lock(&ours) else {
             panic!("it is taken");
         };
         assert_eq!(process, std::process::id().to_string());
         drop(taken);
-        assert!(Directory::lock(&ours).expect("it is free again").is_used);
+        assert!(Directory::lock(&ours).expect("lock the released directory").is_used);
     }
 
     #[test]
     fn other_addresses_are_rejected() {
-        let directory = tempfile::tempdir().expect("a directory");
-        drop(Directory::lock(&settings(directory.path(), "--nodes 3")).expect("it is free"));
+        let directory = tempfile::tempdir().expect("create temp dir");
+        drop(
+            Directory::lock(&settings(directory.path(), "--nodes 3"))
+                .expect("lock an unused directory"),
+        );
         for line in ["--nodes 1", "--base-port 3379", "--host 127.0.0.2"] {
             let rejected = Directory::lock(&settings(directory.path(), line)).err();
-            let rejected = rejected.expect("it is another cluster").to_string();
+            let rejected = rejected.expect("another cluster is rejected").to_string();
             let command = "balsa dev --nodes 3 --host 127.0.0.1 --base-port 2379 --data-dir ";
             assert!(rejected.contains(command), "{rejected}");
         }
@@ -447,8 +452,8 @@ mod tests {
 
     #[test]
     fn nodes_of_unknown_addresses_are_rejected() {
-        let directory = tempfile::tempdir().expect("a directory");
-        fs::create_dir(directory.path().join("n1")).expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
+        fs::create_dir(directory.path().join("n1")).expect("create temp dir");
         let rejected = Directory::lock(&settings(directory.path(), "")).err();
         assert!(matches!(rejected, Some(DevError::Foreign { .. })));
     }

@@ -25,8 +25,8 @@ pub enum Error {
     #[error("error querying DNS SRV records: {0}")]
     Lookup(#[from] LookupError),
     #[error(
-        "cannot find local etcd member {name:?} in SRV records: exactly one of them must lead to \
-         --initial-advertise-peer-urls {advertised}, with the same scheme; they name {found}"
+        "cannot find local etcd member {name:?} in SRV records: exactly one of them must resolve \
+         to --initial-advertise-peer-urls {advertised}, with the same scheme; they name {found}"
     )]
     NotInRecords { name: String, advertised: String, found: String },
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
         settings.given.remove("initial-advertise-peer-urls");
     }
     if !needs_initial_members(settings)? {
-        tracing::info!("discovery is skipped: the data directory knows the members");
+        tracing::info!("discovery is skipped: the data directory lists the members");
         return Ok(());
     }
     let (own, others) = match discovery {
@@ -60,7 +60,9 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
                 tls.expect_domain(&domain.name);
             }
             if urls.is_empty() && settings.cluster_state == ClusterState::New {
-                tracing::warn!("the SRV records name only this member: it founds a cluster alone");
+                tracing::warn!(
+                    "the SRV records name only this member: bootstrapping a single-member cluster"
+                );
             }
             (vec![own], urls.into_iter().map(|url| vec![url]).collect())
         }

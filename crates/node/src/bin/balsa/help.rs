@@ -29,15 +29,15 @@ pub fn usage() -> String {
         "Usage:\n\
          \n\
          \x20 balsa [flags]      Run a node.\n\
-         \x20 balsa --version    Tell the versions.\n\
-         \x20 balsa restore FILE Make a data directory from a snapshot; see `balsa restore --help`.\n\
-         \x20 balsa dev [flags]  Run a cluster on this machine; `balsa dev --help` tells more.\n\
+         \x20 balsa --version    Print the versions.\n\
+         \x20 balsa restore FILE Restore a data directory; see `balsa restore --help`.\n\
+         \x20 balsa dev [flags]  Run a cluster on this machine; see `balsa dev --help`.\n\
          \n\
          Flags are those of etcd. Each can be set as a variable, ETCD_NAME for --name, or\n\
          in a file, --config-file PATH. Without any, a single node serves clients at\n\
          http://localhost:2379.\n\
          \n\
-         Flags that are followed:\n\n",
+         Supported flags:\n\n",
     );
     list(&mut text, describe_all());
     text
@@ -48,11 +48,11 @@ pub fn dev_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
-         \x20 balsa dev [flags]  Run a cluster on this machine, to try things with.\n\
+         \x20 balsa dev [flags]  Run a local cluster for experiments.\n\
          \n\
-         The nodes are processes of their own. Their data and logs are kept in one directory,\n\
-         and are there again next time; Ctrl-C stops all. The first node serves clients at\n\
-         the base port and peers at the next one, the second one 10 above, and so on.\n\
+         Each node is a separate process. Their data and logs are kept in one directory and\n\
+         reused next time. Ctrl-C stops all nodes. The first node serves clients at\n\
+         the base port and peers at the next port; each further node's ports are 10 higher.\n\
          \n\
          Flags:\n\n",
     );
@@ -65,11 +65,11 @@ pub fn restore_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
-         \x20 balsa restore FILE [flags]                    From a snapshot of Balsa or etcd.\n\
+         \x20 balsa restore FILE [flags]                       From a snapshot of Balsa or etcd.\n\
          \x20 balsa restore --from-data-dir DIRECTORY [flags]  From the data of a stopped etcd.\n\
          \n\
-         Makes the data directory of one member of a new cluster. Run it for each member, with the\n\
-         same data, and then start them. Revisions, history, leases, users and roles are kept.\n\
+         Creates the data directory of one member of a new cluster. Run it for each member with\n\
+         the same data, then start them. Revisions, history, leases, users and roles are kept.\n\
          Variables and configuration files are not read.\n\
          \n\
          Flags:\n\n",
@@ -97,7 +97,7 @@ mod tests {
     fn the_version_of_etcd_is_found_by_scripts() {
         let version = version();
         let line = version.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-        let parts: Vec<&str> = line.expect("the line is there").split('.').collect();
+        let parts: Vec<&str> = line.expect("find the etcd version line").split('.').collect();
         assert_eq!(parts.len(), 3);
         assert!(parts.iter().all(|part| part.parse::<u32>().is_ok()));
     }
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn the_usage_lists_flags_with_their_defaults() {
         let usage = usage();
-        let expected = "  --heartbeat-interval\n        ms between two heartbeats (100)\n";
+        let expected = "  --heartbeat-interval\n        ms between heartbeats (100)\n";
         assert!(usage.contains(expected), "{usage}");
         assert!(!usage.contains("--wal-dir"), "it is not implemented");
     }

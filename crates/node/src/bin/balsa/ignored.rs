@@ -24,7 +24,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
     let members = match client.members(Consistency::Serializable).await {
         Ok(members) => members,
         Err(error) => {
-            tracing::warn!(%error, "flags are not compared with the data directory");
+            tracing::warn!(%error, "cannot compare the flags with the data directory");
             return;
         }
     };
@@ -84,7 +84,7 @@ fn find(
     let cluster_of_flags = cluster_id(ids.iter().copied());
     let ids_match = members.iter().all(|member| ids.contains(&member.id));
     if cluster_of_flags != cluster && !ids_match {
-        let in_force = format!("the one that cluster {cluster:x} was founded with");
+        let in_force = format!("the one that cluster {cluster:x} was bootstrapped with");
         add("initial-cluster-token", token.clone(), in_force);
     }
     ignored

@@ -65,7 +65,7 @@ pub fn start(settings: &Settings) -> Result<(), LogError> {
     let outputs = Outputs::open(&settings.log_outputs)?;
     let log = Log { level: settings.log_level, logs_runs, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
-    tracing::subscriber::set_global_default(subscriber).expect("there is one log a process");
+    tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
     Ok(())
 }
 
@@ -321,13 +321,13 @@ mod tests {
             level: LevelFilter::INFO,
             logs_runs,
             format: LogFormat::Json,
-            outputs: Outputs::open(&["stderr".to_owned()]).expect("it is there"),
+            outputs: Outputs::open(&["stderr".to_owned()]).expect("open the file"),
         };
         assert_eq!(log(false).level_of(TRACE_TARGET), LevelFilter::INFO);
         assert_eq!(log(true).level_of(TRACE_TARGET), LevelFilter::TRACE);
         assert_eq!(log(true).level_of("balsa::replica"), LevelFilter::INFO);
         assert!(!logs_runs(None).expect("nothing is asked for"));
-        assert!(logs_runs(Some("turns".into())).expect("it is known"));
+        assert!(logs_runs(Some("turns".into())).expect("look up a known name"));
         let error = logs_runs(Some("spans".into())).expect_err("it is not known");
         assert_eq!(
             error.to_string(),
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
-        let outputs = Outputs::open(&["stderr".to_owned()]).expect("it is there");
+        let outputs = Outputs::open(&["stderr".to_owned()]).expect("open the file");
         let log =
             Log { level: LevelFilter::DEBUG, logs_runs: false, format: LogFormat::Json, outputs };
         assert_eq!(log.level_of("balsa::node::start"), LevelFilter::DEBUG);
@@ -397,13 +397,13 @@ mod tests {
 
     #[test]
     fn lines_are_appended_to_files() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("a.log");
         let names = [path.display().to_string()];
         for line in ["one\n", "two\n"] {
-            Outputs::open(&names).expect("it can be opened").write(line);
+            Outputs::open(&names).expect("open the log file").write(line);
         }
-        assert_eq!(std::fs::read_to_string(&path).expect("it is there"), "one\ntwo\n");
+        assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
     }
 
     #[test]

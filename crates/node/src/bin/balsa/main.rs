@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! balsa [flags]            runs a node
-//! balsa restore FILE       makes a data directory from a snapshot
-//! balsa dev --nodes 3      runs a cluster on this machine, to try things
+//! balsa restore FILE       creates a data directory from a snapshot
+//! balsa dev --nodes 3      runs a local cluster for experiments
 //! ```
 
 mod dev;
@@ -34,7 +34,7 @@ const EXIT_USAGE: u8 = 2;
 fn main() -> ExitCode {
     let mut line = std::env::args().skip(1).peekable();
     if line.next_if(|word| word == "dev").is_some() {
-        return develop(line);
+        return run_dev(line);
     }
     if line.next_if(|word| word == "restore").is_some() {
         return restore(line);
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn develop(line: impl Iterator<Item = String>) -> ExitCode {
+fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
     match DevSettings::read(line) {
         Ok(Some(settings)) => dev::run(settings),
         Ok(None) => {

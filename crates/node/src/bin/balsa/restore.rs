@@ -11,20 +11,30 @@ use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args
 /// Flags shared with a node have the same defaults.
 pub const FLAGS: &[Flag] = &[
     implemented("name", Kind::Text, "default", "the name of this member"),
-    implemented("data-dir", Kind::Text, "", "the directory to fill; NAME.balsa if not set"),
+    implemented("data-dir", Kind::Text, "", "the data directory to create; NAME.balsa if not set"),
     implemented("initial-cluster", Kind::Text, "", "all members, as NAME=URL; else only this one"),
-    implemented("initial-cluster-token", Kind::Text, "etcd-cluster", "the same for all members"),
+    implemented(
+        "initial-cluster-token",
+        Kind::Text,
+        "etcd-cluster",
+        "the cluster token, the same for all members",
+    ),
     implemented(
         "initial-advertise-peer-urls",
         Kind::Text,
         "http://localhost:2380",
-        "where the other members reach this one",
+        "this member's peer URLs, advertised to the cluster",
     ),
     implemented("from-data-dir", Kind::Text, "", "the data directory of a stopped etcd, for FILE"),
-    implemented("wal-dir", Kind::Text, "", "with --from-data-dir: where that etcd has its log"),
+    implemented("wal-dir", Kind::Text, "", "with --from-data-dir: etcd's WAL directory"),
     implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256"),
-    implemented("bump-revision", Kind::Number, "0", "how much is added to the revision"),
-    implemented("mark-compacted", Kind::Bool, "false", "compact all; goes with --bump-revision"),
+    implemented("bump-revision", Kind::Number, "0", "amount to add to the revision"),
+    implemented(
+        "mark-compacted",
+        Kind::Bool,
+        "false",
+        "compact all history; requires --bump-revision",
+    ),
     flag("initial-memory-map-size", Kind::Number, "0", Role::NoEffect),
 ];
 
@@ -95,7 +105,9 @@ impl RestoreSettings {
         let Restored { cluster, member, revision, keys, leases, users, keys_of_missing_leases } =
             node.restore(&self.source, self.revision_bump)?;
         if keys_of_missing_leases > 0 {
-            eprintln!("balsa: keys whose lease is missing stay for ever: {keys_of_missing_leases}");
+            eprintln!(
+                "balsa: keys whose lease is missing will never expire: {keys_of_missing_leases}"
+            );
         }
         println!(
             "Restored {} as member {member:x} ({}) of cluster {cluster:x}\n\
@@ -113,7 +125,8 @@ mod tests {
 
     fn read(line: &str) -> Result<RestoreSettings, String> {
         let read = RestoreSettings::read(line.split_whitespace().map(str::to_owned));
-        read.map(|settings| settings.expect("not help")).map_err(|error| error.to_string())
+        read.map(|settings| settings.expect("the flags do not ask for help"))
+            .map_err(|error| error.to_string())
     }
 
     #[test]

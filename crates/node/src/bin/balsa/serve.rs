@@ -37,13 +37,13 @@ const BACKLOG: u32 = 4096;
 
 #[derive(Debug, thiserror::Error)]
 enum RunError {
-    #[error("the runtime cannot be started: {0}")]
+    #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
     #[error("cannot listen for {whom} on {address}: {error}")]
     Listen { whom: &'static str, address: ListenAddress, error: io::Error },
-    #[error("signals cannot be received: {0}")]
+    #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
-    #[error("traces cannot be sent: {0}")]
+    #[error("cannot set up tracing: {0}")]
     Traces(String),
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
@@ -69,7 +69,7 @@ pub fn run(settings: Settings) -> ExitCode {
     match ended {
         Ok(code) => code,
         Err(error) => {
-            tracing::error!(%error, "the node does not start");
+            tracing::error!(%error, "the node failed to start");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -152,9 +152,9 @@ fn log_build(settings: &Settings) {
     } else {
         tracing::info!(
             build,
-            "the state is kept in memory: it has to fit there, and each start reads it anew from \
-             snapshot and log. What is acknowledged is on disk all the same, and a full build \
-             goes on with this data directory"
+            "the state is kept in memory: it has to fit there, and each start rebuilds it from \
+             snapshot and log. Acknowledged writes are still on disk, and a full build \
+             can take over this data directory"
         );
     }
 }
@@ -177,11 +177,11 @@ async fn stop_in_time(ending: impl Future<Output = ExitCode>, stop: &mut StopReq
     tokio::select! {
         code = ending => code,
         () = tokio::time::sleep(STOP_TIMEOUT) => {
-            tracing::error!("stopping takes too long, perhaps a disk hangs; gone without it");
+            tracing::error!("shutdown timed out, perhaps because a disk hangs; exiting");
             ExitCode::from(EXIT_FAILURE)
         }
         why = stop.next_signal() => {
-            tracing::warn!(why, "asked again: gone at once");
+            tracing::warn!(why, "second signal received; exiting immediately");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -312,7 +312,7 @@ fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::warn!(%error, "the limit of open files stays as it was");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }
 
@@ -323,7 +323,7 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::SUCCESS
         }
         Ending::Failed(error) if !matches!(**error, Fatal::Outdated(_)) => {
-            tracing::error!(%error, "the node ends: nothing more can be made durable");
+            tracing::error!(%error, "the node is exiting: writes can no longer be made durable");
             ExitCode::from(EXIT_DISK)
         }
         // As in etcd, this is a success, because an operator asked for the removal.
@@ -335,7 +335,7 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::SUCCESS
         }
         Ending::Failed(_) | Ending::Dismissed(_) | Ending::Panicked(_) => {
-            tracing::error!(reason = %ended, "the node ends");
+            tracing::error!(reason = %ended, "the node is exiting");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -415,7 +415,7 @@ fn end_of_stdin() -> tokio::sync::oneshot::Receiver<()> {
 pub fn notify_systemd(state: &str) {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send_to_systemd(path.as_encoded_bytes(), state) {
-        tracing::warn!(state, %error, "systemd was not notified");
+        tracing::warn!(state, %error, "failed to notify systemd");
     }
 }
 
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn systemd_is_notified_at_the_path_of_a_socket() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("notify");
         let socket = UnixDatagram::bind(&path).expect("the path is free");
         send_to_systemd(path.as_os_str().as_encoded_bytes(), "READY=1")

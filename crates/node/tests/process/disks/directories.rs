@@ -40,7 +40,7 @@ fn assert_rejects(process: &mut Process, words: &[&str]) {
     let log = process.log_end();
     let last = log.lines().last().unwrap_or_default();
     assert_eq!(status.code(), Some(1), "{log}");
-    for word in ["the node does not start"].iter().chain(words) {
+    for word in ["the node failed to start"].iter().chain(words) {
         assert!(last.contains(word), "{word:?} is not in {last}");
     }
 }

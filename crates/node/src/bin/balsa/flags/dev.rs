@@ -12,10 +12,10 @@ const PORT_DISTANCE: u16 = 10;
 const MAX_NODES: u16 = 9;
 
 const FLAGS: &[Flag] = &[
-    implemented("nodes", Kind::Number, "3", "how many nodes: odd, 9 at most"),
-    implemented("base-port", Kind::Number, "2379", "the first port for clients"),
-    implemented("host", Kind::Text, "127.0.0.1", "the address that all listen at"),
-    implemented("data-dir", Kind::Text, "balsa-dev", "where their directories are"),
+    implemented("nodes", Kind::Number, "3", "number of nodes: odd, at most 9"),
+    implemented("base-port", Kind::Number, "2379", "client port of the first node"),
+    implemented("host", Kind::Text, "127.0.0.1", "IP address that all nodes listen on"),
+    implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs"),
 ];
 
 /// The settings of `balsa dev`.
@@ -46,17 +46,18 @@ impl DevSettings {
         let nodes = text("nodes");
         let count = nodes.parse().ok().filter(|count: &u16| count % 2 == 1 && *count <= MAX_NODES);
         let nodes = count.ok_or_else(|| {
-            FlagError::invalid("nodes", nodes, "it must be an odd number, 9 at most")
+            FlagError::invalid("nodes", nodes, "it must be an odd number, at most 9")
         })?;
         let port = text("base-port");
         let last_port = |base: &u16| base.checked_add((nodes - 1) * PORT_DISTANCE + 1);
         let base_port = port.parse().ok().filter(|base| *base > 0 && last_port(base).is_some());
         let base_port = base_port.ok_or_else(|| {
-            FlagError::invalid("base-port", port, "all ports must lie between 1 and 65535")
+            FlagError::invalid("base-port", port, "all ports must be between 1 and 65535")
         })?;
         let host = text("host");
         let address = host.parse();
-        let host = address.map_err(|_| FlagError::invalid("host", host, "it is no IP address"))?;
+        let host =
+            address.map_err(|_| FlagError::invalid("host", host, "it is not an IP address"))?;
         Ok(Some(DevSettings { nodes, base_port, host, data_dir: text("data-dir").into() }))
     }
 
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn the_ports_follow_those_of_etcd() {
-        let settings = read("").expect("the defaults are valid").expect("not help");
+        let settings =
+            read("").expect("the defaults are valid").expect("the flags do not ask for help");
         assert_eq!(settings.nodes, 3);
         assert_eq!((settings.client_port(0), settings.peer_port(0)), (2379, 2380));
         assert_eq!((settings.client_port(2), settings.peer_port(2)), (2399, 2400));
@@ -99,7 +101,9 @@ mod tests {
 
     #[test]
     fn the_last_of_duplicate_flags_counts() {
-        let settings = read("--nodes 3 --nodes=5").expect("the flags are valid").expect("not help");
+        let settings = read("--nodes 3 --nodes=5")
+            .expect("the flags are valid")
+            .expect("the flags do not ask for help");
         assert_eq!(settings.nodes, 5);
         assert_eq!(read("-h"), Ok(None));
     }

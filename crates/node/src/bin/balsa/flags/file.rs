@@ -35,11 +35,11 @@ pub fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError>
 
 fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
     let file: Yaml = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
-    let keys = file.keys().ok_or("it must hold keys with values")?;
+    let keys = file.keys().ok_or("it must be a mapping")?;
     let mut flags = Flags::new();
     for (key, value) in last_of_each(keys, warnings) {
         if let Some(&(_, port)) = SECTIONS.iter().find(|(name, _)| *name == key) {
-            let keys = value.keys().ok_or_else(|| format!("{key} must hold keys with values"))?;
+            let keys = value.keys().ok_or_else(|| format!("{key} must be a mapping"))?;
             for (inner, value) in last_of_each(keys, warnings) {
                 let flag = match (port, inner.as_str()) {
                     (_, "allowed-cn" | "allowed-hostname") => format!("{port}-cert-{inner}"),
@@ -76,7 +76,7 @@ fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
         return Ok(false);
     };
     let text = value.text(flag.kind).ok_or_else(|| {
-        format!("{key}: the value must be a text, a number, a boolean or a list of these")
+        format!("{key}: the value must be a string, a number, a boolean or a list of these")
     })?;
     if !text.is_empty() {
         flags.insert(flag.name, text);
@@ -91,7 +91,7 @@ fn add_discovery(
     flags: &mut Flags,
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    let keys = value.keys().ok_or_else(|| format!("{section} must hold keys with values"))?;
+    let keys = value.keys().ok_or_else(|| format!("{section} must be a mapping"))?;
     for (key, value) in last_of_each(keys, warnings) {
         let name = match (section, key.as_str()) {
             (DISCOVERY_SECTION, "client") | ("client", "secure" | "auth") => {
@@ -117,7 +117,7 @@ fn last_of_each(keys: Vec<(String, Yaml)>, warnings: &mut Vec<String>) -> Vec<(S
         match last.iter_mut().find(|(known, _)| *known == key) {
             Some(entry) => {
                 entry.1 = value;
-                warnings.push(format!("the key {key} is there twice; the last one counts"));
+                warnings.push(format!("the key {key} appears twice; the last one is used"));
             }
             None => last.push((key, value)),
         }
@@ -346,7 +346,7 @@ peer-transport-security:
         let (found, warnings) = parsed("name: a\nenable-v2: true\nname: b\n");
         assert_eq!(found, flags(&[("name", "b")]));
         let expected = [
-            "the key name is there twice; the last one counts",
+            "the key name appears twice; the last one is used",
             "the key enable-v2 is not known and has no effect",
         ];
         assert_eq!(warnings, expected);
@@ -366,9 +366,9 @@ peer-transport-security:
     #[test]
     fn keys_that_must_not_be_ignored_are_rejected() {
         for (text, why) in [
-            ("[a]", "it must hold keys with values"),
-            ("name: {a: b}", "name: the value must be a text"),
-            ("client-transport-security: a", "must hold keys with values"),
+            ("[a]", "it must be a mapping"),
+            ("name: {a: b}", "name: the value must be a string"),
+            ("client-transport-security: a", "must be a mapping"),
             ("client-transport-security: {ca-file: a}", "the key ca-file is not known"),
             ("discovery-config: {endpoint: a}", "the key endpoint is not known"),
             ("discovery-config: {client: {auth: {token: a}}}", "the key token is not known"),

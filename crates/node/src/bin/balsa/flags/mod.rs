@@ -55,7 +55,7 @@ pub fn read(
     }
     let path = values.text("config-file").to_owned();
     if !path.is_empty() {
-        warnings.push(format!("only {path} counts, flags and environment do not"));
+        warnings.push(format!("using only {path}; flags and environment are ignored"));
         values = Values::new(file::read(Path::new(&path), &mut warnings)?);
     }
     values.check(&mut warnings)?;
@@ -121,9 +121,9 @@ mod tests {
 
     #[test]
     fn with_a_file_only_the_file_counts() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("balsa.yaml");
-        std::fs::write(&path, "max-txn-ops: 9").expect("a file");
+        std::fs::write(&path, "max-txn-ops: 9").expect("write the file");
         let line = format!("--config-file {} --name l", path.display());
         let (settings, warnings) = served(&line, &[("ETCD_NAME", "e")]);
         assert_eq!((settings.name.as_str(), settings.txn_ops), ("default", 9));
@@ -135,9 +135,9 @@ mod tests {
     /// All keys of etcd's sample configuration, with their values.
     #[test]
     fn the_sample_configuration_of_etcd_is_accepted() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("etcd.yaml");
-        std::fs::write(&path, SAMPLE).expect("a file");
+        std::fs::write(&path, SAMPLE).expect("write the file");
         let (settings, warnings) = served(&format!("--config-file {}", path.display()), &[]);
         assert_eq!((settings.name.as_str(), settings.snapshot_count), ("default", Some(10_000)));
         assert_eq!(settings.data_dir, Path::new("default.balsa"));
@@ -211,7 +211,7 @@ tls-max-version: 'TLS1.3'
     fn harmless_flags_cause_warnings_and_missing_protection_is_rejected() {
         let (_, warnings) = served("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
         let expected = [
-            "--wal-dir has no effect: the log has no directory of its own; it is in --data-dir",
+            "--wal-dir has no effect: the log is always in --data-dir",
             "--max-wals has no effect",
         ];
         assert_eq!(warnings, expected);

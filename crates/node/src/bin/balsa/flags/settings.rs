@@ -172,7 +172,7 @@ impl Settings {
     pub fn new(values: &Values) -> Result<Settings, FlagError> {
         let name = values.text("name").to_owned();
         if name.is_empty() {
-            return Err(FlagError::invalid("name", "", "a name is needed"));
+            return Err(FlagError::invalid("name", "", "a name is required"));
         }
         let advertised = values.urls("initial-advertise-peer-urls")?;
         if advertised.is_empty() {
@@ -286,7 +286,7 @@ fn pushed_metrics(values: &Values) -> Result<Option<(Collector, Duration)>, Flag
     let name = "otlp-metrics-interval";
     let interval = values.time(name)?;
     if interval < Duration::from_secs(1) {
-        return Err(FlagError::invalid(name, values.text(name), "it must be 1s at least"));
+        return Err(FlagError::invalid(name, values.text(name), "it must be at least 1s"));
     }
     Ok(Some((collector(values, "otlp-metrics-address")?, interval)))
 }
@@ -324,10 +324,10 @@ fn times(values: &Values) -> Result<(Duration, Duration), FlagError> {
         return fault("heartbeat-interval", "it must be greater than 0");
     }
     if election < heartbeat * 5 {
-        return fault("election-timeout", "it must be 5 times --heartbeat-interval at least");
+        return fault("election-timeout", "it must be at least 5 times --heartbeat-interval");
     }
     if election > MAX_ELECTION_TIMEOUT {
-        return fault("election-timeout", "it must be 50000 at most");
+        return fault("election-timeout", "it must be at most 50000");
     }
     Ok((heartbeat, election))
 }
@@ -507,7 +507,7 @@ fn log_level(values: &Values) -> Result<tracing::level_filters::LevelFilter, Fla
 }
 
 fn empty(name: &str) -> FlagError {
-    FlagError::invalid(name, "", "a URL is needed")
+    FlagError::invalid(name, "", "a URL is required")
 }
 
 /// Parses the members in `--initial-cluster`: `name=url,name=url`. A member with several URLs
@@ -545,7 +545,7 @@ pub fn initial_members(
         }
     }
     match members.get(name) {
-        None => fault(format!("it does not have the member {name:?}, which --name says this is")),
+        None => fault(format!("it does not have the member {name:?} given by --name")),
         Some(_) => {
             Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
         }
@@ -562,7 +562,7 @@ fn single_member(
     if values.is_given("initial-advertise-peer-urls") && !values.is_given("name") {
         return Err(FlagError::Invalid(
             "--initial-advertise-peer-urls is set, but neither --name nor --initial-cluster \
-             tells whose they are; set --initial-cluster"
+             identifies the member; set --initial-cluster"
                 .to_owned(),
         ));
     }
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_space_are_read() {
+    fn space_limits_are_read() {
         for (quota, bytes) in [("0", None), ("-1", None), ("1048576", Some(1 << 20))] {
             let given = [("quota-backend-bytes", quota), ("disk-reserve-bytes", "4096")];
             let settings = settings(&given).expect("the flags are valid");
@@ -633,7 +633,7 @@ mod tests {
     #[test]
     fn corruption_checks_are_off_by_default() {
         let found = |given: &[(&'static str, &str)]| {
-            settings(given).expect("it can be followed").corruption_checks
+            settings(given).expect("the flags are valid").corruption_checks
         };
         assert_eq!(found(&[]), CorruptionChecks::default());
         let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -664,23 +664,23 @@ mod tests {
     fn invalid_settings_are_rejected() {
         let client = "http://127.0.0.1:1";
         for (given, why) in [
-            (&[("name", "")][..], "a name is needed"),
+            (&[("name", "")][..], "a name is required"),
             (&[("heartbeat-interval", "0")], "greater than 0"),
-            (&[("heartbeat-interval", "x")], "no whole number"),
+            (&[("heartbeat-interval", "x")], "not a valid integer"),
             (&[("heartbeat-interval", "300")], "5 times"),
             (&[("election-timeout", "60000")], "at most"),
-            (&[("quota-backend-bytes", "2G")], "no whole number"),
-            (&[("disk-reserve-bytes", "-1")], "no whole number"),
+            (&[("quota-backend-bytes", "2G")], "not a valid integer"),
+            (&[("disk-reserve-bytes", "-1")], "not a valid integer"),
             (&[("listen-client-urls", client)], "--advertise-client-urls is required"),
-            (&[("listen-client-urls", "")], "a URL is needed"),
+            (&[("listen-client-urls", "")], "a URL is required"),
             (&[("listen-metrics-urls", "https://127.0.0.1:1")], "it needs --cert-file"),
             (&[("initial-cluster-state", "old")], "one of new, existing"),
             (&[("metrics", "few")], "one of basic, extensive"),
             (&[("log-level", "loud")], "one of debug"),
             (&[("log-format", "xml")], "one of json, console"),
             (&[("auto-compaction-mode", "never")], "one of periodic, revision"),
-            (&[("auto-compaction-retention", "-1")], "no time"),
-            (&[("auto-compaction-retention", "1 day")], "no time"),
+            (&[("auto-compaction-retention", "-1")], "not a duration"),
+            (&[("auto-compaction-retention", "1 day")], "not a duration"),
             (
                 &[("auto-compaction-mode", "revision"), ("auto-compaction-retention", "5m")],
                 "a number of revisions",
@@ -693,13 +693,13 @@ mod tests {
                     ("enable-distributed-tracing", "true"),
                     ("distributed-tracing-sampling-rate", "1000001"),
                 ],
-                "1000000 at most",
+                "at most 1000000",
             ),
             (&[("otlp-metrics-address", "https://collector:4317")], "HOST:PORT"),
-            (&[("otlp-metrics-address", "a:1"), ("otlp-metrics-interval", "0s")], "1s at least"),
+            (&[("otlp-metrics-address", "a:1"), ("otlp-metrics-interval", "0s")], "at least 1s"),
             (&[("feature-gates", "CompactHashCheck")], "must be true or false"),
             (&[("max-concurrent-streams", "4294967296")], "at most"),
-            (&[("grpc-keepalive-timeout", "5")], "no time"),
+            (&[("grpc-keepalive-timeout", "5")], "not a duration"),
             (&[("pre-vote", "maybe")], "neither true nor false"),
         ] {
             let rejected = settings(given).expect_err(why).to_string();
@@ -707,7 +707,7 @@ mod tests {
         }
     }
 
-    fn founding(given: &[(&'static str, &str)]) -> Result<Vec<InitialMember>, FlagError> {
+    fn members_of(given: &[(&'static str, &str)]) -> Result<Vec<InitialMember>, FlagError> {
         let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
         let values = Values::new(given.collect());
         let advertised = values.urls("initial-advertise-peer-urls")?;
@@ -716,7 +716,7 @@ mod tests {
 
     #[test]
     fn a_cluster_is_read() {
-        let found = founding(&[
+        let found = members_of(&[
             ("name", "b"),
             ("initial-cluster", "a=http://a:1,b=http://b:2,b=http://b:1"),
             ("initial-advertise-peer-urls", "http://b:1,http://b:2"),
@@ -732,11 +732,11 @@ mod tests {
 
     #[test]
     fn a_member_alone_is_its_own_cluster() {
-        let found = founding(&[]).expect("the defaults are valid");
+        let found = members_of(&[]).expect("the defaults are valid");
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].name, "default");
         assert_eq!(found[0].peer_urls, ["http://localhost:2380"]);
-        let found = founding(&[("name", "n"), ("initial-advertise-peer-urls", "http://a:1")]);
+        let found = members_of(&[("name", "n"), ("initial-advertise-peer-urls", "http://a:1")]);
         assert!(found.is_ok_and(|found| found[0].peer_urls == ["http://a:1"]));
     }
 
@@ -751,7 +751,7 @@ mod tests {
             (cluster(&format!("{own},b=http://localhost:2380")).as_slice(), "the same peer URL"),
             (&[("initial-advertise-peer-urls", "http://a:1")], "set --initial-cluster"),
         ] {
-            let rejected = founding(given).expect_err(why).to_string();
+            let rejected = members_of(given).expect_err(why).to_string();
             assert!(rejected.contains(why), "{rejected}");
         }
     }

@@ -283,18 +283,19 @@ mod tests {
 
     #[test]
     fn a_self_signed_certificate_is_kept_while_it_is_valid() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let self_signed = SelfSigned { hosts: vec!["::1".to_owned()], years: 1 };
         let key = || {
             let files =
                 self_signed.find_or_create(directory.path()).expect("the directory is writable");
-            let mode = fs::metadata(&files.key_file).expect("it exists").permissions().mode();
+            let mode =
+                fs::metadata(&files.key_file).expect("the key file exists").permissions().mode();
             assert_eq!(mode & 0o077, 0, "only the owner may read the key");
-            fs::read(files.key_file).expect("it exists")
+            fs::read(files.key_file).expect("the key file exists")
         };
         let first = key();
         assert_eq!(key(), first);
-        fs::write(directory.path().join("cert.pem"), "").expect("it is writable");
+        fs::write(directory.path().join("cert.pem"), "").expect("truncate the certificate");
         assert_ne!(key(), first);
     }
 }

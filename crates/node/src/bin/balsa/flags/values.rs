@@ -101,20 +101,21 @@ impl Values {
     /// The value as a non-negative integer.
     pub fn number(&self, name: &'static str) -> Result<u64, FlagError> {
         let text = self.text(name);
-        text.parse().map_err(|_| FlagError::invalid(name, text, "it is no whole number"))
+        text.parse().map_err(|_| FlagError::invalid(name, text, "it is not a valid integer"))
     }
 
     /// The value as a signed integer.
     pub fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
         let text = self.text(name);
-        text.parse().map_err(|_| FlagError::invalid(name, text, "it is no whole number"))
+        text.parse().map_err(|_| FlagError::invalid(name, text, "it is not a valid integer"))
     }
 
     /// The value as a duration.
     pub fn time(&self, name: &'static str) -> Result<Duration, FlagError> {
         let text = self.text(name);
-        parse_time(text)
-            .ok_or_else(|| FlagError::invalid(name, text, "it is no time, as 1h, 2m3.5s or 300ms"))
+        parse_time(text).ok_or_else(|| {
+            FlagError::invalid(name, text, "it is not a duration such as 1h, 2m3.5s or 300ms")
+        })
     }
 
     /// The value as a duration, given in milliseconds.
@@ -130,7 +131,7 @@ impl Values {
     ) -> Result<T, FlagError> {
         let number = self.number(name)?;
         let text = self.text(name);
-        let too_large = || FlagError::invalid(name, text, format!("it must be {most} at most"));
+        let too_large = || FlagError::invalid(name, text, format!("it must be at most {most}"));
         if number > most {
             return Err(too_large());
         }
@@ -325,7 +326,7 @@ mod tests {
 
     #[test]
     fn urls_are_sorted_without_duplicates() {
-        let urls = Url::parse_all("http://b:2, http://a:1/,http://b:2").expect("they are valid");
+        let urls = Url::parse_all("http://b:2, http://a:1/,http://b:2").expect("parse valid input");
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         assert_eq!(texts, ["http://a:1", "http://b:2"]);
         assert_eq!(Url::parse_all(""), Ok(Vec::new()));
@@ -351,7 +352,7 @@ mod tests {
 
     #[test]
     fn only_ip_addresses_and_localhost_can_be_listened_at() {
-        let bind = |text| Url::parse(text).expect("it is valid").bind_address();
+        let bind = |text| Url::parse(text).expect("parse valid input").bind_address();
         let tcp = |text: &str| Ok(ListenAddress::Tcp(text.parse().expect("an address")));
         assert_eq!(bind("http://0.0.0.0:1"), tcp("0.0.0.0:1"));
         assert_eq!(bind("http://[::1]:0"), tcp("[::1]:0"));
