@@ -1,24 +1,28 @@
 # Every command of the project; bare `make` lists them.
 #
-# There are two builds: the full one, which all commands share, and the small one, which
-# `make run` makes where the full one is not there (docs/adr/0015-two-builds.md). Both have
-# the profile release. Only `make dist` has another one.
+# There are two builds (docs/adr/0024-quick-build.md):
+#
+#   quick   profile dev, without RocksDB    make run, make test    needs Rust, make and a C compiler
+#   full    profile release, with RocksDB   everything else        needs what scripts/deps lists
+#
+# Set ROCKSDB_LIB_DIR to link a prebuilt RocksDB instead of compiling it.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 
-# The full build: every package with its default features; RocksDB is one of them.
-SELECTION := --workspace --features balsa-node/rocksdb
-# The small build: balsa and kvctl without RocksDB.
-SMALL := --package balsa-node --package balsa-cli --no-default-features --features balsa-node/server
+BINARIES := --locked --package balsa-node --package balsa-cli
+# The packages whose code or tests differ in the full build. The simulator is not among them: its
+# tests would turn on the planted bugs in balsa too.
+FULL := $(BINARIES) --package balsa-bench --package balsa-raft-storage --release \
+	--features balsa-node/rocksdb,balsa-cli/etcd-tests
+# All code, for clippy and rustdoc.
+EVERYTHING := --locked --features balsa-node/rocksdb,balsa-cli/etcd-tests
 
 ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
 endif
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-# A directory of its own, so that neither build replaces what the other one has made.
-SMALL_DIR := $(TARGET_DIR)/small
 
 # The same for every command: a changed CXX would compile RocksDB again.
 ifneq ($(shell command -v ccache),)
@@ -50,47 +54,42 @@ PARTS ?=
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run small deps build dist test proofs compat deploy-test check sim instructions fuzz bench fmt doc clean
-.PHONY: announce fmt-check clippy doc-check rules deny equal-histories
+.PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim
+.PHONY: instructions fuzz bench fmt doc clean announce fmt-check clippy doc-check rules deny
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
-ifeq ($(wildcard $(TARGET_DIR)/release/balsa),)
-run: small
-run: PROGRAMS := $(SMALL_DIR)/release
-else
-run: build
-run: PROGRAMS := $(TARGET_DIR)/release
-endif
-run: ## Start a single node on etcd's ports, with its data in ./default.balsa; builds what that needs in some minutes
-	@echo "To try it, in another terminal: $(PROGRAMS)/kvctl put greeting hello"
-	exec $(PROGRAMS)/balsa
+run: ## Build and start a single node on etcd's ports, with its data in ./default.balsa
+	cargo build $(BINARIES)
+	@echo "To try it, in another terminal: $(TARGET_DIR)/debug/kvctl put greeting hello"
+	exec $(TARGET_DIR)/debug/balsa
 
-small:
-	@scripts/deps small
-	cargo build --release --target-dir $(SMALL_DIR) $(SMALL)
+test: ## Run the tests that need no RocksDB, Go or network
+	@scripts/test "tests that need RocksDB, etcd or namespaces, and slow ones (make test-all)" --locked
 
-deps: ## Install g++, libclang and protoc by apt, or say how (when not root)
+deps: ## Install the system packages for the full build with apt, or list them when not root
 	@scripts/deps
 
-build: deps announce ## Build everything, with RocksDB: the state is on disk then, and may be larger than memory
-	cargo build --release $(SELECTION)
+build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with the state on RocksDB
+	cargo build $(FULL)
 
 dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
-test: deps announce ## Run all tests
-	cargo test --release $(SELECTION)
-	cargo test --release --package balsa-sim --features planted-bugs
+test-all: test test-full ## Run all tests except the long ones
 
-proofs: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests, which `make test` leaves out; best on a quiet machine
-	cargo test --release $(SELECTION) --tests -- --ignored --test-threads=1 --nocapture
+test-full: deps announce $(TARGET_DIR)/etcd/etcd
+	@scripts/test "libraries that do not use RocksDB (make test)" $(FULL)
 
-compat: $(if $(filter balsa,$(TARGET)),build) ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
+test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine
+	cargo test $(FULL) --tests --no-fail-fast -- --ignored --test-threads=1 --nocapture
+	cargo test --locked --release --workspace --tests --no-fail-fast \
+		$(addprefix --exclude balsa-,node cli bench raft-storage compat) -- --ignored --test-threads=1 --nocapture
+
+compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
 	@scripts/deps compat
-	scripts/etcd "$(abspath $(TARGET_DIR))/etcd"
 	compat/run --build "$(TARGET_DIR)/compat" --etcdctl "$(TARGET_DIR)/etcd/etcdctl" \
 		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
 		$(addprefix --security=,$(SECURITY)) $(SUITES)
@@ -100,23 +99,24 @@ deploy-test: build ## Follow docs/deploy.md with Docker, systemd and Kubernetes,
 
 check: fmt-check clippy doc-check rules deny ## Everything that must hold before a commit: format, clippy, docs, rules
 
-sim: ## Simulate clusters: SEEDS seeds (200) of five minutes from FIRST_SEED (1) on, short ones with least limits, and compare debug with release; then meet every state of small clusters
-	cargo run --release --package balsa-sim -- run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
-	cargo run --release --package balsa-sim -- run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --least-limits
-	@$(MAKE) --no-print-directory equal-histories ARGS="run --first-seed $(FIRST_SEED) --seeds 20 --short"
-	@$(MAKE) --no-print-directory equal-histories ARGS="run --first-seed $(FIRST_SEED) --seeds 20 --short --least-limits"
-	@$(MAKE) --no-print-directory equal-histories ARGS="replay $(FIRST_SEED) --short"
-	cargo run --release --package balsa-sim -- explore
-
-# One seed is one history: processes built for debug and for release print the same bytes.
-equal-histories:
-	cargo run --release --package balsa-sim -- $(ARGS) >$(TARGET_DIR)/sim-release.txt
-	cargo run --package balsa-sim -- $(ARGS) >$(TARGET_DIR)/sim-debug.txt
-	cmp $(TARGET_DIR)/sim-release.txt $(TARGET_DIR)/sim-debug.txt
+# With a prebuilt RocksDB, this reuses the libraries of the full build.
+sim: SELECTION := $(if $(ROCKSDB_LIB_DIR),$(FULL),--locked --release)
+sim: SIM := $(TARGET_DIR)/release/sim
+sim: ## Simulate SEEDS (200) clusters from FIRST_SEED (1) for five minutes each, then model-check small ones
+	cargo build $(SELECTION) --package balsa-sim --bin sim
+	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
+	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --least-limits
+	@# A seed has one history: the simulator that `make test` builds must print the same bytes.
+	cargo test --locked --no-run --quiet
+	for args in "run --seeds 20 --first-seed" "run --least-limits --seeds 20 --first-seed" replay; do \
+		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
+		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
+	done
+	$(SIM) explore
 
 instructions: announce ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
 	@scripts/deps instructions
-	cargo build --release $(SELECTION) --example instructions
+	cargo build $(FULL) --example instructions
 	scripts/instructions $(TARGET_DIR)/release/examples/instructions
 
 fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly toolchain
@@ -131,6 +131,9 @@ bench: build $(TARGET_DIR)/etcd/benchmark ## Compare balsa with etcd in ROUNDS (
 	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) \
 		--etcd $(TARGET_DIR)/etcd/etcd --benchmark $(TARGET_DIR)/etcd/benchmark --rounds $(ROUNDS)
 
+$(TARGET_DIR)/etcd/etcd:
+	scripts/etcd "$(abspath $(@D))"
+
 # etcd's own load tool, beside etcd.
 $(TARGET_DIR)/etcd/benchmark: crates/bench/benchmark/go.mod
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
@@ -140,7 +143,7 @@ fmt: ## Format the source
 	cargo fmt --all
 
 doc: ## Build the libraries' documentation
-	cargo doc --release --no-deps $(SELECTION)
+	cargo doc --locked --no-deps
 	@echo "Open $(TARGET_DIR)/doc/raft_core/index.html"
 
 clean: ## Remove what was built
@@ -151,16 +154,17 @@ clean: ## Remove what was built
 fmt-check:
 	cargo fmt --all -- --check
 
+# All code; then the binaries without test support; then the library without the server.
 clippy:
-	cargo clippy --release $(SELECTION) --all-targets -- -D warnings
-	cargo clippy --release $(SMALL) -- -D warnings
-	cargo clippy --release --package balsa-examples -- -D warnings
+	cargo clippy $(EVERYTHING) --all-targets -- -D warnings
+	cargo clippy $(BINARIES) -- -D warnings
+	cargo clippy --locked --package balsa-examples -- -D warnings
 
 doc-check:
-	RUSTDOCFLAGS="-D warnings" cargo doc --release --no-deps --document-private-items $(SELECTION)
+	RUSTDOCFLAGS="-D warnings" cargo doc $(EVERYTHING) --no-deps --document-private-items
 
 rules:
-	cargo test --package balsa-testkit --no-default-features --test repository -- --nocapture
+	cargo test --locked --package balsa-testkit --no-default-features --test repository
 
 deny:
 	@if command -v cargo-deny >/dev/null; then \
@@ -170,4 +174,4 @@ deny:
 	fi
 
 announce:
-	@scripts/announce-rocksdb "$(TARGET_DIR)" $(SELECTION)
+	@scripts/announce-rocksdb "$(TARGET_DIR)"

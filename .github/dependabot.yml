@@ -4,6 +4,9 @@ updates:
   - package-ecosystem: cargo
     directories: [/, /fuzz]
     schedule: {interval: weekly}
+    ignore:
+      # Held at 1.1 in Cargo.lock: later versions compile ICU, which slows the first build.
+      - dependency-name: idna_adapter
     groups:
       cargo:
         patterns: ["*"]

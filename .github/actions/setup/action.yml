@@ -40,7 +40,6 @@ runs:
         mkdir -p target ~/.cache
         ln -s "$PWD/target" ~/.cache/balsa-target
 
-    # This also covers the cargo commands that make runs later.
     - name: Fail if Cargo.lock is out of date
       shell: bash
       run: cargo fetch --locked
@@ -68,7 +67,6 @@ runs:
         prefix=$RUNNER_TEMP/rocksdb
         micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge rocksdb=11.8.1
         echo "ROCKSDB_LIB_DIR=$prefix/lib" >>"$GITHUB_ENV"
-        echo "LD_LIBRARY_PATH=$prefix/lib" >>"$GITHUB_ENV"
 
     # Ubuntu 24.04 restricts them through AppArmor.
     - if: inputs.namespaces == 'true'

@@ -1,10 +1,6 @@
 //! Tests that each crate depends only on the crates that it may use.
 //!
-//! ```text
-//!   raft-core ◀── raft-storage ◀── raft-net ◀─────── node ◀── sim
-//!                      ▲                              │
-//!                      └──────── kv-statemachine ◀────┘
-//! ```
+//! ARCHITECTURE.md has the picture of the layers.
 //!
 //! The tests check normal dependencies, direct and indirect ones. They call `cargo tree` for
 //! one package at a time. `cargo metadata` would merge the features of all packages, and the
@@ -51,6 +47,9 @@ const WITHOUT_SYSTEM_ACCESS: Others = Others::AllBut(&[
     "tracing",
 ]);
 
+/// All except the packages that need a C++ compiler or `protoc`.
+const WITHOUT_BUILD_TOOLS: Others = Others::AllBut(&["etcd-client", "librocksdb-sys", "rocksdb"]);
+
 const DEFAULT_FEATURES: &[&str] = &[];
 const NO_DEFAULT_FEATURES: &[&str] = &["--no-default-features"];
 
@@ -69,13 +68,13 @@ const RULES: &[Rule] = &[
     },
     Rule {
         package: "balsa-raft-storage",
-        features: NO_DEFAULT_FEATURES,
+        features: DEFAULT_FEATURES,
         ours: &["balsa-raft-core"],
         others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
         package: "balsa-raft-storage",
-        features: DEFAULT_FEATURES,
+        features: &["--all-features"],
         ours: &["balsa-raft-core"],
         others: Others::AllBut(&["hyper", "tokio", "tonic"]),
     },
@@ -89,7 +88,7 @@ const RULES: &[Rule] = &[
         package: "balsa-raft-net",
         features: DEFAULT_FEATURES,
         ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
-        others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
+        others: WITHOUT_BUILD_TOOLS,
     },
     Rule {
         package: "balsa-kv-statemachine",
@@ -97,31 +96,92 @@ const RULES: &[Rule] = &[
         ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
         others: WITHOUT_SYSTEM_ACCESS,
     },
-    // The driver: it knows the trait of the state machine, not the key-value store.
+    // The driver and the replica know the trait of the state machine, not the key-value store.
     Rule {
-        package: "balsa-node",
-        features: NO_DEFAULT_FEATURES,
+        package: "balsa-raft-driver",
+        features: &["--all-features"],
         ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-net", "balsa-raft-storage"],
         others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
-        package: "balsa-node",
+        package: "balsa-raft-replica",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    Rule {
+        package: "balsa-kv-service",
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-kv-statemachine",
             "balsa-proto",
             "balsa-raft-core",
+            "balsa-raft-driver",
             "balsa-raft-net",
+            "balsa-raft-replica",
             "balsa-raft-storage",
         ],
-        others: Others::AllBut(&[]),
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    Rule {
+        package: "balsa-etcd-api",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-kv-service",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    Rule {
+        package: "balsa-node",
+        features: NO_DEFAULT_FEATURES,
+        ours: &[
+            "balsa-kv-service",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    // The quick build must not need a C++ compiler or protoc.
+    Rule {
+        package: "balsa-node",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-etcd-api",
+            "balsa-kv-service",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
     },
     // The benchmark uses no code of the nodes that it measures.
     Rule {
         package: "balsa-bench",
         features: DEFAULT_FEATURES,
         ours: &["balsa-proto"],
-        others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
+        others: WITHOUT_BUILD_TOOLS,
     },
     // Every crate's tests may use the test kit, so its core must cost nothing to compile.
     Rule {
@@ -135,30 +195,33 @@ const RULES: &[Rule] = &[
         package: "balsa-cli",
         features: DEFAULT_FEATURES,
         ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-net", "balsa-raft-storage"],
-        others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
+        others: WITHOUT_BUILD_TOOLS,
     },
     // Users copy the examples. These must not need a C++ compiler.
     Rule {
         package: "balsa-examples",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-node",
             "balsa-proto",
             "balsa-raft-core",
+            "balsa-raft-driver",
             "balsa-raft-net",
+            "balsa-raft-replica",
             "balsa-raft-storage",
         ],
-        others: Others::AllBut(&["librocksdb-sys", "rocksdb"]),
+        others: WITHOUT_BUILD_TOOLS,
     },
     Rule {
         package: "balsa-sim",
         features: &["--all-features"],
         ours: &[
             "balsa-kv-statemachine",
-            "balsa-node",
             "balsa-proto",
             "balsa-raft-core",
+            "balsa-raft-driver",
             "balsa-raft-net",
             "balsa-raft-storage",
         ],

@@ -34,12 +34,22 @@ const BANS: &[Ban] = &[
             "crates/raft-core/",
             "crates/raft-storage/",
             "crates/kv-statemachine/",
+            "crates/raft-driver/",
+            "crates/raft-replica/",
+            "crates/kv-service/",
             "crates/node/src/",
             "crates/sim/",
         ],
-        but: &["crates/kv-statemachine/src/codec/", "crates/etcd-api/src/"],
+        but: &["crates/kv-statemachine/src/codec/", "crates/kv-service/src/calls.rs"],
         words: &["prost::", "proto::"],
         why: "generated types stop at the codecs",
+    },
+    Ban {
+        directories: &["crates/raft-"],
+        // These tests start themselves with the flags of the test harness.
+        but: &["crates/raft-storage/tests/"],
+        words: &["etcdserver", "kvctl", "revision", "Revision", "LeaseRe", "\"--"],
+        why: "the Raft crates know nothing of the key-value store or of command-line flags",
     },
     Ban {
         directories: &["crates/", "proto/"],
@@ -61,6 +71,19 @@ fn report_the_longest_files() {
     println!("the longest files, in lines:");
     for (lines, path) in lengths.iter().take(10) {
         println!("  {lines:5} {path}");
+    }
+}
+
+/// A crate that outgrows this size probably holds more than one layer.
+#[test]
+fn published_crates_stay_small() {
+    const MAX_LINES: usize = 13_000;
+    for manifest in repository::files(&["crates"], "toml") {
+        let Some(directory) = manifest.path.strip_suffix("/Cargo.toml") else { continue };
+        let sources = repository::files(&[&format!("{directory}/src")], "rs");
+        let lines: usize = sources.iter().map(|source| source.text.lines().count()).sum();
+        let is_published = !manifest.text.contains("publish = false");
+        assert!(!is_published || lines <= MAX_LINES, "{directory}/src has {lines} lines");
     }
 }
 
