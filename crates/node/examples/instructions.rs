@@ -1,5 +1,5 @@
-//! Puts and gets on a node in this process, one after the other. `scripts/instructions` counts the
-//! CPU instructions that they need:
+//! Runs sequential puts and gets against an in-process node. `scripts/instructions` counts the CPU
+//! instructions that they take:
 //!
 //! ```text
 //! instructions PUTS GETS
@@ -10,16 +10,16 @@ use std::time::Duration;
 use balsa::Node;
 use mimalloc::MiMalloc;
 
-/// The allocator of `balsa`.
+/// The same allocator as the `balsa` binary.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The size of a value, in bytes.
 const VALUE_BYTES: usize = 256;
-/// The number of different keys.
+/// The number of distinct keys.
 const KEYS: usize = 100;
-/// Heartbeats are rare, because their number depends on how long the program runs, and would change
-/// the count of instructions.
+/// Heartbeats are rare because their number depends on wall-clock time and would skew the
+/// instruction count.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]

@@ -12,7 +12,7 @@ use raft_storage::{
 const META: Keyspace = Keyspace(0);
 const ENTRIES: Keyspace = Keyspace(1);
 const APPLIED: &[u8] = b"applied";
-/// The names of the key spaces, for [`raft_storage::memory::MemoryState::open`].
+/// The keyspace names, for [`raft_storage::memory::MemoryState::open`].
 pub const SPACES: [&str; 2] = ["meta", "entries"];
 
 /// The command that stores a text.
@@ -38,7 +38,9 @@ pub struct Journal {
 impl Journal {
     /// Opens the journal in `store`. An empty store starts from `bootstrap`.
     pub fn open(store: Arc<dyn StateStore>, bootstrap: SnapshotMeta) -> Journal {
-        let applied = read_applied(store.view().as_ref()).expect("reads").unwrap_or(bootstrap);
+        let applied = read_applied(store.view().as_ref())
+            .expect("read applied position")
+            .unwrap_or(bootstrap);
         Journal { store, applied, upkeep: 0 }
     }
 
@@ -47,7 +49,7 @@ impl Journal {
         let view = self.store.view();
         view.scan(ENTRIES, &[], None, Order::Ascending)
             .map(|record| {
-                let (mut key, text) = record.expect("reads");
+                let (mut key, text) = record.expect("read record");
                 (key.get_u64(), String::from_utf8(text.to_vec()).expect("texts are UTF-8"))
             })
             .collect()
@@ -105,7 +107,7 @@ impl StateMachine for Journal {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.store.install(snapshot)?;
         let applied = read_applied(self.store.view().as_ref())?;
-        self.applied = applied.expect("a snapshot says what it covers");
+        self.applied = applied.expect("snapshot has an applied position");
         Ok(())
     }
 
@@ -123,7 +125,7 @@ struct JournalSnapshot(Box<dyn Checkpoint>);
 impl SnapshotJob for JournalSnapshot {
     fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError> {
         let written = self.0.write(sink)?;
-        Ok(read_applied(written.as_ref())?.expect("a state with entries says what it covers"))
+        Ok(read_applied(written.as_ref())?.expect("non-empty state has an applied position"))
     }
 }
 
@@ -141,6 +143,6 @@ fn encode(meta: &SnapshotMeta) -> Bytes {
 
 fn decode(mut bytes: Bytes) -> SnapshotMeta {
     let position = Position::new(bytes.get_u64(), bytes.get_u64());
-    let membership = Membership::decode(Membership::FORMAT, &bytes).expect("it was encoded here");
+    let membership = Membership::decode(Membership::FORMAT, &bytes).expect("decode membership");
     SnapshotMeta { position, membership }
 }

@@ -1,4 +1,4 @@
-//! Pseudorandom numbers from a seed.
+//! Seeded pseudorandom numbers.
 
 /// The generator (splitmix64).
 #[derive(Debug)]
@@ -19,7 +19,7 @@ impl Random {
         (bits ^ (bits >> 31)) % end
     }
 
-    /// True once in `chances` calls on average.
+    /// True with a probability of one in `chances`.
     pub fn one_in(&mut self, chances: u64) -> bool {
         self.below(chances) == 0
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// The files that define the planted bugs, one for each crate, in the order of the names in a
-/// row.
+/// The files that define the planted bugs, one per crate, in the order in which a row lists their
+/// names.
 const PLANTED: [&str; 5] = [
     "crates/raft-core/src/planted.rs",
     "crates/raft-driver/src/planted.rs",
@@ -17,7 +17,7 @@ const PLANTED: [&str; 5] = [
 /// A text file of the repository.
 #[derive(Debug)]
 pub struct Source {
-    /// Its path from the root, with `/` between the parts.
+    /// The path relative to the root, separated by `/`.
     pub path: String,
     /// Its contents.
     pub text: String,
@@ -32,15 +32,15 @@ pub fn root() -> PathBuf {
     root.expect("a parent of the package contains Cargo.lock").to_owned()
 }
 
-/// Reads a file. The path starts at the root.
+/// Reads a file, given its path relative to the root.
 pub fn read(path: &str) -> Source {
     let text = fs::read_to_string(root().join(path))
-        .unwrap_or_else(|error| panic!("{path} cannot be read: {error}"));
+        .unwrap_or_else(|error| panic!("cannot read {path}: {error}"));
     Source { path: path.to_owned(), text }
 }
 
-/// All files with this extension in these directories and below them, sorted by path. Missing
-/// directories are ignored.
+/// All files with this extension under these directories, sorted by path. Missing directories are
+/// ignored.
 pub fn files(directories: &[&str], extension: &str) -> Vec<Source> {
     let mut paths = Vec::new();
     for directory in directories {
@@ -55,15 +55,15 @@ pub fn files(directories: &[&str], extension: &str) -> Vec<Source> {
     paths.iter().map(|path| read(&name(path))).collect()
 }
 
-/// The Rust source of all crates, their tests included.
+/// The Rust sources of all crates, including tests.
 pub fn rust() -> Vec<Source> {
     let sources = files(&["crates", "proto", "examples"], "rs");
     assert!(sources.len() > 50, "only {} source files were found", sources.len());
     sources
 }
 
-/// The names of the planted bugs, by the ids of their rows. Each file has two `match` expressions:
-/// one from a bug to its name, and one from a bug to the number of its row.
+/// The names of the planted bugs, by row id. Each file has two `match` expressions, which map a bug
+/// to its name and to its row number.
 pub fn planted_bugs() -> BTreeMap<String, Vec<String>> {
     let mut by_row: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for path in PLANTED {
@@ -86,7 +86,7 @@ pub fn planted_bugs() -> BTreeMap<String, Vec<String>> {
 fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries {
-        let path = entry.expect("a directory can be listed").path();
+        let path = entry.expect("read directory entry").path();
         if path.is_dir() {
             if !path.ends_with("target") {
                 collect(&path, extension, found);

@@ -50,20 +50,20 @@ fn invalid_flags_are_reported_in_one_line() {
 }
 
 #[tokio::test]
-async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
+async fn a_node_keeps_its_data_across_a_restart() {
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = {
         let mut node = Running::node(directory.path(), &[]);
         node.ready().await;
         let mut kv =
-            KvClient::connect(format!("http://{}", node.client())).await.expect("it serves");
-        kv.put(put("a", "1")).await.expect("it is written");
+            KvClient::connect(format!("http://{}", node.client())).await.expect("connect to node");
+        kv.put(put("a", "1")).await.expect("put");
         assert_eq!(node.page("/health").await.1, r#"{"health":"true","reason":""}"#);
         node.stop().await;
         assert!(!node.listens().await);
         node.ip
     };
-    assert!(directory.path().join("n1.balsa").is_dir(), "its directory has its name");
+    assert!(directory.path().join("n1.balsa").is_dir(), "data directory is named after the node");
     // Start it again with the same address and data.
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -73,29 +73,30 @@ async fn a_node_keeps_its_data_over_a_stop_and_a_restart() {
         .args(["-initial-cluster-state=existing"]);
     let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
-    let mut kv = KvClient::connect(format!("http://{}", node.client())).await.expect("it serves");
-    let found = kv.range(get("a")).await.expect("it is read").into_inner();
-    assert_eq!((found.count, found.header.expect("a header").revision), (1, 2));
+    let mut kv =
+        KvClient::connect(format!("http://{}", node.client())).await.expect("connect to node");
+    let found = kv.range(get("a")).await.expect("range").into_inner();
+    assert_eq!((found.count, found.header.expect("response has a header").revision), (1, 2));
     node.signal(Signal::INT);
     assert_eq!(node.ended().await.code(), Some(0));
 }
 
 #[tokio::test]
 async fn the_log_has_the_format_of_etcd() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let mut node = Running::node(directory.path(), &["--max-wals", "7"]);
     node.ready().await;
     node.stop().await;
     let log = node.log();
     let lines: Vec<serde_json::Value> =
-        log.lines().map(|line| serde_json::from_str(line).expect("a line is JSON")).collect();
+        log.lines().map(|line| serde_json::from_str(line).expect("parse JSON")).collect();
     for line in &lines {
-        let text = |name: &str| line[name].as_str().expect("it is text").to_owned();
+        let text = |name: &str| line[name].as_str().expect("log field is a string").to_owned();
         assert!(["debug", "info", "warn", "error"].contains(&text("level").as_str()), "{line}");
         let (file, number) = text("caller")
             .rsplit_once(':')
             .map(|(file, number)| (file.to_owned(), number.parse::<u32>()))
-            .expect("file:line");
+            .expect("caller is file:line");
         assert!(file.ends_with(".rs") && number.is_ok(), "{line}");
         let moment = text("ts");
         assert!(moment.len() == 27 && moment.ends_with('Z') && moment.contains('T'), "{line}");
@@ -103,13 +104,13 @@ async fn the_log_has_the_format_of_etcd() {
     }
     let position_of = |message: &str| lines.iter().position(|line| line["msg"] == message);
     assert_eq!(position_of("--max-wals has no effect"), Some(0));
-    let ready = position_of("ready to serve client requests").expect("it says so");
+    let ready = position_of("ready to serve client requests").expect("log has the ready message");
     // Other threads write lines between the two.
     let serves = |line: &&serde_json::Value| {
         let message = line["msg"].as_str();
         message.is_some_and(|message| message.starts_with("serving client traffic insecurely"))
     };
-    let serving = lines[ready..].iter().find(serves).expect("it says where");
+    let serving = lines[ready..].iter().find(serves).expect("log has the client address");
     assert_eq!(serving["address"], node.client().to_string());
     assert!(position_of("stopped").is_some());
     let kept = if cfg!(feature = "rocksdb") { "on disk" } else { "in memory" };
@@ -120,30 +121,30 @@ async fn the_log_has_the_format_of_etcd() {
 
 #[tokio::test]
 async fn the_log_has_a_console_format_several_outputs_and_a_level() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let flags = ["--log-format", "console", "--log-outputs", "a.log,stderr", "--log-level=warn"];
     let mut node = Running::node(directory.path(), &[&flags[..4], &["--max-wals=7"]].concat());
     node.ready().await;
     node.stop().await;
-    let file = std::fs::read_to_string(directory.path().join("a.log")).expect("it is there");
+    let file = std::fs::read_to_string(directory.path().join("a.log")).expect("read log file");
     assert_eq!(file, node.log(), "each line goes to each output");
     assert!(file.contains("\tinfo\tbalsa/serve.rs:"), "{file}");
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let mut node = Running::node(directory.path(), &[&flags[4..], &["--max-wals=7"]].concat());
-    until("it serves", async || node.listens().await).await;
+    until("node serves", async || node.listens().await).await;
     node.stop().await;
     let log = node.log();
     let (development, others): (Vec<_>, Vec<_>) =
         log.lines().partition(|line| line.contains("this is a development build"));
     assert_eq!(development.len(), usize::from(cfg!(debug_assertions)), "{log}");
-    assert_eq!(others.len(), 1, "only warnings are asked for: {log}");
+    assert_eq!(others.len(), 1, "only warnings are logged: {log}");
 }
 
 #[tokio::test]
 async fn a_port_in_use_is_reported() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
-    let taken = TcpListener::bind((ip, 2379)).expect("the address is this test's alone");
+    let taken = TcpListener::bind((ip, 2379)).expect("bind to this test's address");
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
     command
@@ -157,14 +158,14 @@ async fn a_port_in_use_is_reported() {
     drop(taken);
 }
 
-/// Balsa cannot read the data of etcd. It refuses to start in such a directory: a user who
-/// replaces `etcd` by `balsa` would otherwise find an empty store.
+/// Balsa cannot read etcd's data, so it refuses to start in an etcd data directory. Otherwise a
+/// user who replaces `etcd` with `balsa` would find an empty store.
 #[tokio::test]
 async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
     for (etcd_dir, flags) in [("data", &["--data-dir", "data"][..]), ("n1.etcd", &[])] {
-        let home = tempfile::tempdir().expect("a directory");
+        let home = tempfile::tempdir().expect("create temp dir");
         std::fs::create_dir_all(home.path().join(etcd_dir).join("member/wal"))
-            .expect("a directory");
+            .expect("create directory");
         let mut node = Running::node(home.path(), flags);
         assert_eq!(node.ended().await.code(), Some(1));
         let log = node.log();
@@ -175,8 +176,8 @@ async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
         let mut node = Running::node(home.path(), &["--data-dir", "other"]);
         node.ready().await;
         node.stop().await;
-        // A directory with data of Balsa is opened, also if it has other files.
-        std::fs::create_dir(home.path().join("other/member")).expect("a directory");
+        // A Balsa data directory is opened even if it contains other files.
+        std::fs::create_dir(home.path().join("other/member")).expect("create directory");
         let mut node = Running::node(home.path(), &["--data-dir", "other"]);
         node.ready().await;
     }
@@ -184,21 +185,21 @@ async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
 
 #[tokio::test]
 async fn a_member_cannot_join_without_the_address_of_another_member() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let mut node = Running::node(directory.path(), &["--initial-cluster-state", "existing"]);
     assert_eq!(node.ended().await.code(), Some(1));
     assert!(node.log().contains("no other member is given"), "{}", node.log());
 }
 
-/// The node n2 starts as an initial member of a cluster of two. Then n1 founds a cluster of one member.
-/// The node n2 must report that it is not a member of that cluster.
+/// n2 starts as an initial member of a two-node cluster, then n1 bootstraps a single-node cluster.
+/// n2 must report that it is not a member of that cluster.
 #[tokio::test]
 async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let start = |name: &str, ip: Ipv4Addr, members: &str| {
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
         let home = directory.path().join(name);
-        std::fs::create_dir(&home).expect("a directory");
+        std::fs::create_dir(&home).expect("create directory");
         let mut command = balsa();
         command
             .args(["--name", name, "--initial-cluster", members])
@@ -209,10 +210,10 @@ async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
     let (first, second) = (loopback(), loopback());
     let alone = format!("n1=http://{first}:2380");
     let mut waiting = start("n2", second, &format!("{alone},n2=http://{second}:2380"));
-    until("it waits", async || waiting.listens().await).await;
+    until("n2 listens", async || waiting.listens().await).await;
     let mut running = start("n1", first, &alone);
     running.ready().await;
-    until("it notices", async || {
+    until("n2 reports the existing cluster", async || {
         waiting.log().contains("this member cannot bootstrap its cluster")
     })
     .await;
@@ -222,13 +223,13 @@ async fn a_waiting_initial_member_reports_that_the_cluster_exists_without_it() {
 
 #[tokio::test]
 async fn settings_are_read_from_the_environment_and_a_file() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let urls = format!(
         "listen-client-urls: http://{ip}:2379\nadvertise-client-urls: http://{ip}:2379\n\
          listen-peer-urls: http://{ip}:2380\nname: filed\n"
     );
-    std::fs::write(directory.path().join("balsa.yaml"), urls).expect("a file");
+    std::fs::write(directory.path().join("balsa.yaml"), urls).expect("write file");
     let mut command = balsa();
     command.env("ETCD_CONFIG_FILE", "balsa.yaml").env("ETCD_NAME", "ignored");
     let mut node = Running::start(command, directory.path(), ip);
@@ -239,10 +240,10 @@ async fn settings_are_read_from_the_environment_and_a_file() {
 
 #[tokio::test]
 async fn systemd_is_notified() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let path = directory.path().join("notify");
-    let socket = UnixDatagram::bind(&path).expect("the path is free");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a time above 0");
+    let socket = UnixDatagram::bind(&path).expect("bind notify socket");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set read timeout");
     let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -253,7 +254,7 @@ async fn systemd_is_notified() {
     let mut node = Running::start(command, directory.path(), ip);
     let mut buffer = [0; 64];
     let mut notification = || {
-        let length = socket.recv(&mut buffer).expect("a notification");
+        let length = socket.recv(&mut buffer).expect("receive notification");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
     assert_eq!(notification(), "READY=1");
@@ -264,7 +265,7 @@ async fn systemd_is_notified() {
 
 #[tokio::test]
 async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -281,7 +282,7 @@ async fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
 
 #[tokio::test]
 async fn a_leader_that_stops_transfers_its_leadership() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ips = [loopback(), loopback(), loopback()];
     let members: Vec<String> =
         ips.iter().zip(1..).map(|(ip, number)| format!("n{number}=http://{ip}:2380")).collect();
@@ -289,7 +290,7 @@ async fn a_leader_that_stops_transfers_its_leadership() {
     let start = |(ip, number): (&Ipv4Addr, i32)| {
         let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
         let home = directory.path().join(number.to_string());
-        std::fs::create_dir(&home).expect("a directory");
+        std::fs::create_dir(&home).expect("create directory");
         let mut command = balsa();
         command
             .args(["--name", &format!("n{number}"), "--initial-cluster", &members])
@@ -315,23 +316,23 @@ async fn a_leader_that_stops_transfers_its_leadership() {
             leader = Some(index);
         }
     }
-    let mut old = nodes.swap_remove(leader.expect("one of them leads"));
+    let mut old = nodes.swap_remove(leader.expect("a node is the leader"));
     old.stop().await;
     assert!(old.log().contains("leadership transferred"), "{}", old.log());
     let another_leads = leads(&nodes[0]).await || leads(&nodes[1]).await;
     assert!(another_leads, "another node leads at once, without waiting for an election");
     let mut kv =
-        KvClient::connect(format!("http://{}", nodes[0].client())).await.expect("it serves");
-    kv.put(put("a", "1")).await.expect("the others go on");
+        KvClient::connect(format!("http://{}", nodes[0].client())).await.expect("connect to node");
+    kv.put(put("a", "1")).await.expect("put after the leader stopped");
 }
 
 #[tokio::test]
 async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = Command::new("sh");
-    // With SIGXFSZ ignored, a write beyond the limit of the file size returns an error.
+    // With SIGXFSZ ignored, a write beyond the file size limit returns an error.
     command
         .args(["-c", "trap '' XFSZ; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_balsa")])
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
@@ -341,16 +342,16 @@ async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
     let process = rustix::process::Pid::from_child(node.child());
     let limit = rustix::process::Rlimit { current: Some(1), maximum: Some(1) };
     let resource = rustix::process::Resource::Fsize;
-    rustix::process::prlimit(Some(process), resource, limit).expect("the child is there");
-    let mut kv = KvClient::connect(client).await.expect("it serves");
-    let rejected = kv.put(put("a", "1")).await.expect_err("it cannot be made durable");
+    rustix::process::prlimit(Some(process), resource, limit).expect("set file size limit");
+    let mut kv = KvClient::connect(client).await.expect("connect to node");
+    let rejected = kv.put(put("a", "1")).await.expect_err("log write fails");
     assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected}");
     assert_eq!(node.ended().await.code(), Some(74));
 }
 
 #[tokio::test]
 async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let members = format!("a={peer},b=http://{ip}:2381,c=http://{ip}:2382");
@@ -360,30 +361,30 @@ async fn a_member_without_a_quorum_waits_and_can_be_stopped() {
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
         .args(["--initial-cluster", &members]);
     let mut node = Running::start(command, directory.path(), ip);
-    until("it serves", async || node.listens().await).await;
+    until("node serves", async || node.listens().await).await;
     let (head, body) = node.page("/health").await;
     assert!(head.contains("503") && body.contains("RAFT NO LEADER"), "{head} {body}");
     assert!(!node.log().contains("ready to serve"), "{}", node.log());
-    tokio::time::timeout(Duration::from_secs(8), node.stop()).await.expect("it stops");
+    tokio::time::timeout(Duration::from_secs(8), node.stop()).await.expect("process exits in time");
 }
 
-/// A process that exits while one of its threads closes the store would be aborted. The signals
-/// are therefore sent at many moments during the start and after it.
+/// A process would abort if it exited while one of its threads was closing the store. The signal is
+/// therefore sent at many points during and after startup.
 #[tokio::test]
 async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     for step in 0..40 {
         let mut node = Running::node(directory.path(), &[]);
         let moment = Duration::from_millis(3 * step);
         tokio::time::sleep(moment).await;
         node.signal(Signal::TERM);
         let ended = tokio::time::timeout(Duration::from_secs(20), node.ended()).await;
-        let status = ended.unwrap_or_else(|_| panic!("stopped after {moment:?} it still runs"));
-        // Before the node handles signals, SIGTERM kills it.
+        let status = ended.unwrap_or_else(|_| panic!("still running after a stop at {moment:?}"));
+        // SIGTERM kills the node until its signal handlers are installed.
         let is_expected = status.success() || status.signal() == Some(SIGTERM);
         assert!(is_expected, "stopped after {moment:?}: {status}\n{}", node.log());
     }
 }
 
-/// The number of the signal on Linux.
+/// The signal number on Linux.
 const SIGTERM: i32 = 15;

@@ -14,13 +14,13 @@ use super::support::{get, put, until};
 
 #[tokio::test]
 async fn three_nodes_serve_until_the_command_ends() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes", "3", "--host", &ip.to_string()]).stdout(Stdio::piped());
     let mut cluster = Running::start(command, directory.path(), ip);
-    let out = cluster.child().stdout.take().expect("it is a pipe");
-    let mut lines = BufReader::new(out).lines().map(|line| line.expect("it writes text"));
+    let out = cluster.child().stdout.take().expect("stdout is piped");
+    let mut lines = BufReader::new(out).lines().map(|line| line.expect("read line of output"));
     let output: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect();
     let output = output.join("\n");
     let ports = [2379, 2389, 2399];
@@ -31,10 +31,10 @@ async fn three_nodes_serve_until_the_command_ends() {
     assert!(output.contains(&format!("kvctl --endpoints {endpoints} put")), "{output}");
 
     // A value written to one node can be read from another.
-    let mut kv = KvClient::connect(format!("http://{ip}:2379")).await.expect("it serves");
-    kv.put(put("a", "1")).await.expect("it is written");
-    let mut kv = KvClient::connect(format!("http://{ip}:2399")).await.expect("it serves");
-    assert_eq!(kv.range(get("a")).await.expect("it is read").into_inner().count, 1);
+    let mut kv = KvClient::connect(format!("http://{ip}:2379")).await.expect("connect to node");
+    kv.put(put("a", "1")).await.expect("put");
+    let mut kv = KvClient::connect(format!("http://{ip}:2399")).await.expect("connect to node");
+    assert_eq!(kv.range(get("a")).await.expect("range").into_inner().count, 1);
     for name in ["n1", "n2", "n3"] {
         assert!(directory.path().join("balsa-dev").join(name).is_dir());
     }
@@ -51,28 +51,28 @@ async fn three_nodes_serve_until_the_command_ends() {
 
 #[tokio::test]
 async fn the_children_do_not_outlive_a_command_that_is_killed() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::null());
     let mut cluster = Running::start(command, directory.path(), ip);
-    until("it serves", async || cluster.listens().await).await;
-    cluster.child().kill().expect("it runs");
+    until("node serves", async || cluster.listens().await).await;
+    cluster.child().kill().expect("kill process");
     until("the child is gone", async || !cluster.listens().await).await;
 }
 
 #[tokio::test]
 async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let home = directory.path().join("balsa-dev");
-    std::fs::create_dir(&home).expect("a directory");
+    std::fs::create_dir(&home).expect("create directory");
     // The directory looks as if a cluster had run there before.
     let flags = format!("--nodes 1 --host {ip} --base-port 2379\n");
-    std::fs::write(home.join("cluster"), flags).expect("a file");
-    std::fs::write(home.join("n1.log"), "a line of long ago\n").expect("a file");
-    // The node cannot start, because a file has the name of its data directory.
-    std::fs::write(home.join("n1"), "no directory").expect("a file");
+    std::fs::write(home.join("cluster"), flags).expect("write file");
+    std::fs::write(home.join("n1.log"), "a line of long ago\n").expect("write file");
+    // The node cannot start because a regular file is in the way of its data directory.
+    std::fs::write(home.join("n1"), "no directory").expect("write file");
     let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
@@ -82,19 +82,19 @@ async fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
-    let directory = tempfile::tempdir().expect("a directory");
+async fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let mut command = balsa();
     command.args(["dev", "--nodes=1", "--host", &ip.to_string()]).stdout(Stdio::piped());
     let mut cluster = Running::start(command, directory.path(), ip);
-    let out = cluster.child().stdout.take().expect("it is a pipe");
-    let mut lines = BufReader::new(out).lines().map(|line| line.expect("it writes text"));
+    let out = cluster.child().stdout.take().expect("stdout is piped");
+    let mut lines = BufReader::new(out).lines().map(|line| line.expect("read line of output"));
     let process = lines.by_ref().find_map(|line| {
         let (_, process) = line.split_once("process ")?;
         process.split(' ').next()?.parse().ok().and_then(Pid::from_raw)
     });
-    kill_process(process.expect("the process id is printed"), Signal::KILL).expect("it runs");
+    kill_process(process.expect("the process id is printed"), Signal::KILL).expect("send signal");
     let output = lines.collect::<Vec<_>>().join("\n");
     assert!(output.contains("n1 ended (signal: 9 (SIGKILL)). To start it again:"), "{output}");
     assert!(output.contains("ready to serve client requests"), "{output}");
@@ -103,10 +103,10 @@ async fn the_end_of_a_node_is_reported_with_the_end_of_its_log() {
 }
 
 #[tokio::test]
-async fn a_port_of_another_process_is_reported() {
-    let directory = tempfile::tempdir().expect("a directory");
+async fn a_port_in_use_is_reported() {
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
-    let taken = std::net::TcpListener::bind((ip, 2380)).expect("the address is this test's alone");
+    let taken = std::net::TcpListener::bind((ip, 2380)).expect("bind to this test's address");
     let mut cluster = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(cluster.ended().await.code(), Some(1));
     let log = cluster.log();
@@ -117,13 +117,13 @@ async fn a_port_of_another_process_is_reported() {
 
 #[tokio::test]
 async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let first_home = directory.path().join("first");
-    std::fs::create_dir(&first_home).expect("a directory");
+    std::fs::create_dir(&first_home).expect("create directory");
     let data = directory.path().join("data").display().to_string();
     let mut first = dev(&first_home, ip, &["--nodes=1", "--data-dir", &data]);
-    until("it serves", async || first.listens().await).await;
+    until("node serves", async || first.listens().await).await;
 
     let mut second = dev(directory.path(), ip, &["--nodes=1", "--data-dir", &data]);
     assert_eq!(second.ended().await.code(), Some(1));
@@ -131,7 +131,7 @@ async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
     let words = format!("/data already (process {process}); stop it, or start this one");
     assert!(second.log().contains(&words), "{}", second.log());
 
-    // With another directory, it still needs the same ports as the first.
+    // A cluster in another directory still conflicts on the ports.
     let mut third = dev(directory.path(), ip, &["--nodes=1"]);
     assert_eq!(third.ended().await.code(), Some(1));
     assert!(third.log().contains(&format!("cannot listen on {ip}:2379")), "{}", third.log());
@@ -140,10 +140,10 @@ async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
 
 #[tokio::test]
 async fn other_addresses_than_at_the_first_start_are_rejected() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let mut first = dev(directory.path(), ip, &["--nodes=1"]);
-    until("it serves", async || first.listens().await).await;
+    until("node serves", async || first.listens().await).await;
     first.stop().await;
     let mut other = dev(directory.path(), ip, &["--nodes=1", "--base-port=3379"]);
     assert_eq!(other.ended().await.code(), Some(1));
@@ -153,24 +153,24 @@ async fn other_addresses_than_at_the_first_start_are_rejected() {
 
 #[tokio::test]
 async fn a_command_that_was_killed_can_be_repeated_at_once() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let mut first = dev(directory.path(), ip, &["--nodes=3"]);
-    until("it serves", async || ready_lines(directory.path()) == 3).await;
-    first.child().kill().expect("it runs");
+    until("node serves", async || ready_lines(directory.path()) == 3).await;
+    first.child().kill().expect("kill process");
     first.ended().await;
 
     let mut second = dev(directory.path(), ip, &["--nodes=3"]);
-    until("it serves again", async || {
-        let ended = second.child().try_wait().expect("the state of the process can be read");
+    until("cluster serves again", async || {
+        let ended = second.child().try_wait().expect("poll process status");
         assert!(ended.is_none(), "{}", second.log());
         ready_lines(directory.path()) == 6
     })
     .await;
     second.stop().await;
     for log in logs(directory.path()) {
-        // No health check ran before the nodes were ready, and no leader that stopped tried to
-        // transfer its leadership to a node that had stopped.
+        // No health check ran before the nodes were ready, and no stopping leader tried to transfer
+        // leadership to a stopped node.
         assert!(!log.contains("health check failed"), "{log}");
         assert!(!log.contains("leader transfer failed"), "{log}");
         assert_eq!(log.matches("\"msg\":\"stopped\"").count(), 2, "{log}");

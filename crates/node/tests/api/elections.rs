@@ -1,4 +1,4 @@
-//! The service `Election`.
+//! Tests of the `Election` service.
 
 use proto::v3electionpb as wire;
 use proto::v3electionpb::election_client::ElectionClient;
@@ -6,41 +6,45 @@ use tonic::transport::Channel;
 
 use super::support::TestServer;
 
-/// Starts a node on which a client is elected under the name `e`, with a lease of its own.
+/// Starts a node on which a client has won the election `e` with its own lease.
 async fn elected() -> (TestServer, ElectionClient<Channel>, wire::LeaderKey) {
     let served = TestServer::start().await;
     let mut client = ElectionClient::new(served.channel().await);
     let request = wire::CampaignRequest { name: "e".into(), lease: 0, value: "1".into() };
-    let answer = client.campaign(request).await.expect("nobody else is elected").into_inner();
-    (served, client, answer.leader.expect("a key"))
+    let response = client.campaign(request).await.expect("campaign").into_inner();
+    (served, client, response.leader.expect("response has a leader key"))
 }
 
-/// As in etcd: the key still expires if its leader is gone.
+/// As in etcd, the key still expires once its leader is gone.
 #[tokio::test]
 async fn a_new_value_without_a_lease_gets_a_new_one() {
     let (served, mut client, leader) = elected().await;
     let key = leader.key.clone();
     let leader = Some(wire::LeaderKey { lease: 0, ..leader });
     let request = wire::ProclaimRequest { leader, value: "2".into() };
-    client.proclaim(request).await.expect("it is elected");
-    let found = served.client.get(key).await.expect("it is read").expect("it is there");
+    client.proclaim(request).await.expect("proclaim");
+    let found = served.client.get(key).await.expect("get").expect("key exists");
     assert_eq!(found.value, "2");
-    let time = served.client.lease_time(found.lease).await.expect("it is answered");
+    let time = served.client.lease_time(found.lease).await.expect("get lease TTL");
     assert_eq!(time.expect("the key has a lease").ttl.as_secs(), 60);
 }
 
 #[tokio::test]
 async fn an_observer_gets_the_revision_in_which_the_leader_was_found() {
     let (served, mut client, leader) = elected().await;
-    let written = served.client.put("other", "1").await.expect("it is written");
+    let written = served.client.put("other", "1").await.expect("put");
     let request = wire::LeaderRequest { name: "e".into() };
-    let mut answers = client.observe(request).await.expect("it is observed").into_inner();
+    let mut responses = client.observe(request).await.expect("observe").into_inner();
     let mut next = async || {
-        let answer = answers.message().await.expect("no error").expect("an answer");
-        (answer.header.expect("a header").revision, answer.kv.expect("a key").mod_revision)
+        let response =
+            responses.message().await.expect("receive message").expect("stream has a response");
+        (
+            response.header.expect("response has a header").revision,
+            response.kv.expect("response has a key").mod_revision,
+        )
     };
     assert_eq!(next().await, (written.revision, leader.rev));
     let request = wire::ProclaimRequest { leader: Some(leader), value: "2".into() };
-    client.proclaim(request).await.expect("it is elected");
+    client.proclaim(request).await.expect("proclaim");
     assert_eq!(next().await, (written.revision + 1, written.revision + 1));
 }

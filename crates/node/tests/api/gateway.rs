@@ -1,5 +1,5 @@
-//! Tests of the API as JSON over HTTP: its limits, and what it does for web pages. What the methods
-//! answer is compared with etcd in `tests/process/gateway.rs`.
+//! Tests of the JSON gateway: its limits and its support for browsers. The responses of individual
+//! methods are compared with etcd's in `tests/process/gateway.rs`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 
 use super::support::{TIMEOUT, TestServer, assert_line, put, send_http, until};
 
-/// Sends JSON with additional headers. Returns the HTTP status and the JSON of the answer.
+/// Posts JSON with extra headers. Returns the HTTP status and the JSON response.
 async fn post(served: &TestServer, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let length = body.len();
     let request = format!(
@@ -19,20 +19,20 @@ async fn post(served: &TestServer, path: &str, headers: &str, body: &str) -> (u1
     );
     let (head, body) = send_http(served.address, &request).await;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-    (status.expect("a status"), serde_json::from_str(&body).expect("the answer is JSON"))
+    (status.expect("parse HTTP status"), serde_json::from_str(&body).expect("parse JSON"))
 }
 
 #[tokio::test]
 async fn keys_are_written_and_read_as_json() {
     let served = TestServer::start().await;
-    let (status, answer) =
+    let (status, response) =
         post(&served, "/v3/kv/put", "", r#"{"key":"YQ==","value":"Yg=="}"#).await;
-    assert_eq!((status, &answer["header"]["revision"]), (200, &json!("2")));
-    let (_, answer) = post(&served, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
+    assert_eq!((status, &response["header"]["revision"]), (200, &json!("2")));
+    let (_, response) = post(&served, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
     let expected = json!({
         "key": "YQ==", "create_revision": "2", "mod_revision": "2", "version": "1", "value": "Yg==",
     });
-    assert_eq!((&answer["kvs"], &answer["count"]), (&json!([expected]), &json!("1")));
+    assert_eq!((&response["kvs"], &response["count"]), (&json!([expected]), &json!("1")));
     let service = "grpc_service=\"etcdserverpb.KV\"";
     let line = format!(
         "grpc_server_handled_total{{grpc_type=\"unary\",{service},grpc_method=\"Put\",grpc_code=\"OK\"}} 1"
@@ -40,61 +40,65 @@ async fn keys_are_written_and_read_as_json() {
     assert_line(&served.metrics_text().await, &line);
 }
 
-/// The monitor of a web page uses these paths.
+/// A browser-based monitor uses these paths.
 #[tokio::test]
 async fn members_and_prefixes_are_described_as_json() {
     let served = TestServer::start().await;
-    served.kv().await.put(put("a/b", "1")).await.expect("it is written");
-    let (status, answer) = post(&served, "/balsa/v1/monitor/members", "", "{}").await;
-    let member = &answer["members"][0];
-    assert_eq!((status, &member["status"]["role"]), (200, &json!("ROLE_LEADER")), "{answer}");
-    assert_eq!(member["status"]["writes"]["buckets"][0]["count"], json!("1"), "{answer}");
-    let (status, answer) = post(&served, "/balsa/v1/monitor/prefixes", "", "{}").await;
+    served.kv().await.put(put("a/b", "1")).await.expect("put");
+    let (status, response) = post(&served, "/balsa/v1/monitor/members", "", "{}").await;
+    let member = &response["members"][0];
+    assert_eq!((status, &member["status"]["role"]), (200, &json!("ROLE_LEADER")), "{response}");
+    assert_eq!(member["status"]["writes"]["buckets"][0]["count"], json!("1"), "{response}");
+    let (status, response) = post(&served, "/balsa/v1/monitor/prefixes", "", "{}").await;
     let expected = json!([{ "prefix": "YS8=", "keys": "1", "amount": "1" }]);
-    assert_eq!((status, &answer["writes"]["prefixes"]), (200, &expected), "{answer}");
+    assert_eq!((status, &response["writes"]["prefixes"]), (200, &expected), "{response}");
 }
 
 #[tokio::test]
 async fn a_method_that_is_not_served_is_unimplemented() {
     let served = TestServer::start().await;
-    let (status, answer) = post(&served, "/v3/maintenance/hash", "", "{}").await;
-    assert_eq!((status, &answer["code"]), (501, &json!(12)));
+    let (status, response) = post(&served, "/v3/maintenance/hash", "", "{}").await;
+    assert_eq!((status, &response["code"]), (501, &json!(12)));
 }
 
-/// More than gRPC clients accept by default, and more than fits into the buffers of a connection.
+/// Exceeds both the default message limit of gRPC clients and a connection's buffers.
 const LARGE_BYTES: usize = 20 << 20;
 
 #[tokio::test]
-async fn a_large_answer_is_complete_and_is_counted_as_unread_until_the_client_reads_it() {
+async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_reads_it() {
     let request_bytes = 30 << 20;
     let served = TestServer::with(Options { request_bytes, ..Options::default() }).await;
     let mut large = put("a", "");
     large.value = vec![7; LARGE_BYTES].into();
-    served.kv().await.put(large).await.expect("it is small enough");
+    served.kv().await.put(large).await.expect("put below the size limit");
 
-    let mut stream = TcpStream::connect(served.address).await.expect("it listens");
+    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
     let body = r#"{"key":"YQ=="}"#;
     let length = body.len();
     let request = format!(
         "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
          Content-Length: {length}\r\n\r\n{body}"
     );
-    stream.write_all(request.as_bytes()).await.expect("it is read");
+    stream.write_all(request.as_bytes()).await.expect("write to socket");
     let unread = async || {
         let text = served.metrics_text().await;
         let value = text.lines().find_map(|line| line.strip_prefix("balsa_unread_answer_bytes "));
-        value.and_then(|value| value.parse::<f64>().ok()).expect("there is such a metric")
+        value.and_then(|value| value.parse::<f64>().ok()).expect("parse metric")
     };
-    // In base64, the value is longer by a third.
-    until("the answer is waiting", async || unread().await > LARGE_BYTES as f64 * 4.0 / 3.0).await;
-    let mut answer = Vec::new();
-    let reading = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
-    reading.expect("it arrives").expect("it is complete");
-    let start = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("there is a head");
-    let answer: Value = serde_json::from_slice(&answer[start..]).expect("the answer is JSON");
-    let value = answer["kvs"][0]["value"].as_str().expect("there is a value");
+    // Base64 inflates the value by a third.
+    until("the response is counted as unread", async || {
+        unread().await > LARGE_BYTES as f64 * 4.0 / 3.0
+    })
+    .await;
+    let mut response = Vec::new();
+    let reading = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
+    reading.expect("response arrives in time").expect("read response");
+    let start =
+        response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("response has a head");
+    let response: Value = serde_json::from_slice(&response[start..]).expect("parse JSON");
+    let value = response["kvs"][0]["value"].as_str().expect("response has a value");
     assert_eq!(value.len(), LARGE_BYTES.div_ceil(3) * 4);
-    until("nothing is waiting", async || unread().await == 0.0).await;
+    until("no bytes are unread", async || unread().await == 0.0).await;
 }
 
 #[tokio::test]
@@ -104,14 +108,14 @@ async fn large_requests_are_rejected_by_size() {
         |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));
     let (status, _) = post(&served, "/v3/kv/put", "", &of_size(900)).await;
     assert_eq!(status, 200);
-    let (status, answer) = post(&served, "/v3/kv/put", "", &of_size(1200)).await;
+    let (status, response) = post(&served, "/v3/kv/put", "", &of_size(1200)).await;
     let expected = json!({ "code": 3, "message": "etcdserver: request is too large" });
-    assert_eq!((status, answer), (400, expected));
-    // A message may have about 525,000 bytes, and its JSON twice as many. The first message is too
-    // large, and the second one's JSON is too.
+    assert_eq!((status, response), (400, expected));
+    // The limit is about 525,000 bytes for a message and twice that for its JSON. The first request
+    // exceeds the message limit; the second also exceeds the JSON limit.
     for bytes in [600_000, 6_000_000] {
-        let (status, answer) = post(&served, "/v3/kv/put", "", &of_size(bytes)).await;
-        assert_eq!((status, &answer["code"]), (429, &json!(8)), "{answer}");
+        let (status, response) = post(&served, "/v3/kv/put", "", &of_size(bytes)).await;
+        assert_eq!((status, &response["code"]), (429, &json!(8)), "{response}");
     }
 }
 
@@ -120,18 +124,20 @@ async fn the_bytes_of_an_incomplete_request_count_towards_the_limit() {
     let served = TestServer::with(Options { open_bytes: 50_000, ..Options::default() }).await;
     let half = format!(r#"{{"key":"YQ==","value":"{}"#, "AAAA".repeat(10_000));
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 90000\r\n\r\n";
-    let mut first = TcpStream::connect(served.address).await.expect("it listens");
-    first.write_all(format!("{head}{half}").as_bytes()).await.expect("it is read");
+    let mut first = TcpStream::connect(served.address).await.expect("connect to node");
+    first.write_all(format!("{head}{half}").as_bytes()).await.expect("write to socket");
     let open = format!("\nbalsa_open_request_bytes {}\n", half.len());
-    until("it has arrived", async || served.metrics_text().await.contains(&open)).await;
-    let (status, answer) = post(&served, "/v3/kv/put", "", &format!("{half}\"}}")).await;
+    until("the partial request has arrived", async || served.metrics_text().await.contains(&open))
+        .await;
+    let (status, response) = post(&served, "/v3/kv/put", "", &format!("{half}\"}}")).await;
     let expected = json!({ "code": 2, "message": "etcdserver: too many requests" });
-    assert_eq!((status, answer), (500, expected));
+    assert_eq!((status, response), (500, expected));
     let (status, _) = post(&served, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
     assert_eq!(status, 200, "small requests are admitted");
     drop(first);
     let none = "\nbalsa_open_request_bytes 0\n";
-    until("its client is gone", async || served.metrics_text().await.contains(none)).await;
+    until("the partial request is released", async || served.metrics_text().await.contains(none))
+        .await;
 }
 
 #[tokio::test]
@@ -144,18 +150,18 @@ async fn slow_requests_end() {
     assert!(head.starts_with("HTTP/1.1 504 Gateway Timeout"), "{head}");
     let served = TestServer::without_leader().await;
     let body = r#"{"key":"YQ=="}"#;
-    let (status, answer) = post(&served, "/v3/kv/put", "Grpc-Timeout: 50m\r\n", body).await;
+    let (status, response) = post(&served, "/v3/kv/put", "Grpc-Timeout: 50m\r\n", body).await;
     let expected = json!({ "code": 4, "message": "context deadline exceeded" });
-    assert_eq!((status, answer), (504, expected));
+    assert_eq!((status, response), (504, expected));
 }
 
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
     let served = TestServer::without_leader().await;
-    let mut stream = TcpStream::connect(served.address).await.expect("it listens");
+    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 14\r\n\r\n\
                    {\"key\":\"YQ==\"}";
-    stream.write_all(request.as_bytes()).await.expect("it is read");
+    stream.write_all(request.as_bytes()).await.expect("write to socket");
     let line = |name: &str, code: &str| {
         format!(
             "grpc_server_{name}_total{{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",\
@@ -196,7 +202,7 @@ async fn only_allowed_hosts_and_origins_are_served() {
                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
     let head = send("GET /v3/watch", &format!("{socket}\r\nOrigin: http://other")).await;
     assert!(head.starts_with("HTTP/1.1 403 Forbidden"), "{head}");
-    served.kv().await.put(put("a", "1")).await.expect("gRPC calls are not checked");
+    served.kv().await.put(put("a", "1")).await.expect("put over gRPC skips the check");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The gRPC services: what they answer, and with which header.
+//! Tests of the gRPC services: their responses and response headers.
 
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::cluster_client::ClusterClient;
@@ -15,9 +15,9 @@ use super::support::{TestServer, assert_line, get, op, put};
 async fn keys_are_written_read_and_deleted() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
-    let answer = kv.put(put("a", "1")).await.expect("it is written").into_inner();
-    let header = answer.header.expect("it has a header");
-    // etcd has the same ids if it is started without flags.
+    let response = kv.put(put("a", "1")).await.expect("put").into_inner();
+    let header = response.header.expect("response has a header");
+    // etcd has the same ids when started without flags.
     assert_eq!(
         (header.cluster_id, header.member_id),
         (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d)
@@ -25,32 +25,38 @@ async fn keys_are_written_read_and_deleted() {
     assert_eq!(header.revision, 2);
     assert!(header.raft_term > 0);
     let again = wire::PutRequest { prev_kv: true, ..put("a", "2") };
-    let answer = kv.put(again).await.expect("it is written").into_inner();
-    assert_eq!(answer.prev_kv.expect("it was there").value, "1");
+    let response = kv.put(again).await.expect("put").into_inner();
+    assert_eq!(response.prev_kv.expect("response has the previous value").value, "1");
     for serializable in [false, true] {
         let request = wire::RangeRequest { serializable, ..get("a") };
-        let answer = kv.range(request).await.expect("it is read").into_inner();
-        assert_eq!((answer.count, answer.more), (1, false));
-        let [found] = answer.kvs.as_slice() else { panic!("one key") };
+        let response = kv.range(request).await.expect("range").into_inner();
+        assert_eq!((response.count, response.more), (1, false));
+        let [found] = response.kvs.as_slice() else { panic!("expected one key") };
         assert_eq!(
             (found.value.as_ref(), found.create_revision, found.mod_revision),
             (&b"2"[..], 2, 3)
         );
-        assert_eq!((found.version, answer.header.expect("a header").revision), (2, 3));
+        assert_eq!(
+            (found.version, response.header.expect("response has a header").revision),
+            (2, 3)
+        );
     }
     let old = wire::RangeRequest { revision: 2, ..get("a") };
-    let answer = kv.range(old).await.expect("it is read").into_inner();
-    assert_eq!(answer.kvs[0].value, "1");
-    assert_eq!(answer.header.expect("a header").revision, 3, "the newest revision");
+    let response = kv.range(old).await.expect("range").into_inner();
+    assert_eq!(response.kvs[0].value, "1");
+    assert_eq!(response.header.expect("response has a header").revision, 3, "the newest revision");
     let delete = wire::DeleteRangeRequest { key: "a".into(), prev_kv: true, ..Default::default() };
-    let answer = kv.delete_range(delete.clone()).await.expect("it is deleted").into_inner();
-    assert_eq!((answer.deleted, answer.prev_kvs.len()), (1, 1));
-    let answer = kv.delete_range(delete).await.expect("nothing is deleted").into_inner();
-    assert_eq!((answer.deleted, answer.header.expect("a header").revision), (0, 4));
+    let response = kv.delete_range(delete.clone()).await.expect("delete range").into_inner();
+    assert_eq!((response.deleted, response.prev_kvs.len()), (1, 1));
+    let response = kv.delete_range(delete).await.expect("delete a missing key").into_inner();
+    assert_eq!(
+        (response.deleted, response.header.expect("response has a header").revision),
+        (0, 4)
+    );
 }
 
 #[tokio::test]
-async fn a_transaction_is_answered_step_by_step() {
+async fn a_transaction_has_one_response_per_operation() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let is_new = wire::Compare {
@@ -66,21 +72,21 @@ async fn a_transaction_is_answered_step_by_step() {
         success: vec![op(Op::RequestPut(put("a", "1"))), op(Op::RequestTxn(inner))],
         failure: vec![op(Op::RequestRange(get("a")))],
     };
-    let answer = kv.txn(txn.clone()).await.expect("it is done").into_inner();
-    assert!(answer.succeeded);
-    assert_eq!(answer.responses.len(), 2);
-    assert_eq!(answer.header.expect("a header").revision, 2);
-    let answer = kv.txn(txn).await.expect("it is done").into_inner();
-    assert!(!answer.succeeded);
-    let Some(wire::response_op::Response::ResponseRange(range)) = &answer.responses[0].response
+    let response = kv.txn(txn.clone()).await.expect("txn").into_inner();
+    assert!(response.succeeded);
+    assert_eq!(response.responses.len(), 2);
+    assert_eq!(response.header.expect("response has a header").revision, 2);
+    let response = kv.txn(txn).await.expect("txn").into_inner();
+    assert!(!response.succeeded);
+    let Some(wire::response_op::Response::ResponseRange(range)) = &response.responses[0].response
     else {
-        panic!("the other branch reads")
+        panic!("expected a range response from the failure branch")
     };
     assert_eq!(range.kvs[0].value, "1");
     assert_eq!(
-        range.header.expect("a header").cluster_id,
+        range.header.expect("response has a header").cluster_id,
         0,
-        "the header of a step has only the revision"
+        "a nested header has only the revision"
     );
 }
 
@@ -89,41 +95,48 @@ async fn old_revisions_are_compacted() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
     for value in ["1", "2", "3"] {
-        kv.put(put("a", value)).await.expect("it is written");
+        kv.put(put("a", value)).await.expect("put");
     }
     let compact = |revision| wire::CompactionRequest { revision, physical: true };
-    let answer = kv.compact(compact(3)).await.expect("it is compacted").into_inner();
-    assert_eq!(answer.header.expect("a header").revision, 4);
+    let response = kv.compact(compact(3)).await.expect("compact").into_inner();
+    assert_eq!(response.header.expect("response has a header").revision, 4);
     let compacted = "etcdserver: mvcc: required revision has been compacted";
     let future = "etcdserver: mvcc: required revision is a future revision";
     for (revision, message) in [(3, compacted), (9, future)] {
-        let rejected = kv.compact(compact(revision)).await.expect_err("it cannot be done");
+        let rejected = kv.compact(compact(revision)).await.expect_err("revision is out of range");
         assert_eq!((rejected.code(), rejected.message()), (Code::OutOfRange, message));
     }
     let old = wire::RangeRequest { revision: 2, ..get("a") };
-    let rejected = kv.range(old).await.expect_err("it is gone");
+    let rejected = kv.range(old).await.expect_err("revision is compacted");
     assert_eq!((rejected.code(), rejected.message()), (Code::OutOfRange, compacted));
 }
 
 #[tokio::test]
-async fn wrong_requests_get_the_errors_of_etcd() {
+async fn invalid_requests_get_the_errors_of_etcd() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
     let mut rejected = Vec::new();
-    rejected.push((kv.range(get("")).await.expect_err("no key"), "key is not provided"));
-    rejected.push((kv.put(put("", "")).await.expect_err("no key"), "key is not provided"));
+    rejected.push((kv.range(get("")).await.expect_err("empty key"), "key is not provided"));
+    rejected.push((kv.put(put("", "")).await.expect_err("empty key"), "key is not provided"));
     let unknown = wire::RangeRequest { sort_order: 7, ..get("a") };
-    rejected.push((kv.range(unknown).await.expect_err("no such order"), "invalid sort option"));
+    rejected
+        .push((kv.range(unknown).await.expect_err("invalid sort order"), "invalid sort option"));
     let valued = wire::PutRequest { ignore_value: true, ..put("a", "1") };
-    rejected.push((kv.put(valued).await.expect_err("a value"), "value is provided"));
+    rejected.push((
+        kv.put(valued).await.expect_err("value given with ignore_value"),
+        "value is provided",
+    ));
     let leased = wire::PutRequest { ignore_lease: true, lease: 1, ..put("a", "1") };
-    rejected.push((kv.put(leased).await.expect_err("a lease"), "lease is provided"));
+    rejected.push((
+        kv.put(leased).await.expect_err("lease given with ignore_lease"),
+        "lease is provided",
+    ));
     let missing = wire::PutRequest { ignore_value: true, ..put("nowhere", "") };
     rejected.push((kv.put(missing).await.expect_err("no such key"), "key not found"));
     let twice = op(Op::RequestPut(put("a", "1")));
     let twice = wire::TxnRequest { success: vec![twice.clone(), twice], ..Default::default() };
     let message = "duplicate key given in txn request";
-    rejected.push((kv.txn(twice).await.expect_err("one key twice"), message));
+    rejected.push((kv.txn(twice).await.expect_err("duplicate key in txn"), message));
     for (status, message) in rejected {
         assert_eq!(status.message(), format!("etcdserver: {message}"));
         assert_eq!(status.code(), Code::InvalidArgument, "{message}");
@@ -137,21 +150,21 @@ async fn wrong_requests_get_the_errors_of_etcd() {
 #[tokio::test]
 async fn the_maintenance_service_reports_status_hash_and_alarms() {
     let served = TestServer::start().await;
-    served.client.put("a", "1").await.expect("it is written");
+    served.client.put("a", "1").await.expect("put");
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let status = maintenance.status(wire::StatusRequest {}).await.expect("it answers").into_inner();
+    let status = maintenance.status(wire::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.6.0", "3.6.0"));
     assert_eq!(status.leader, 0x8e9e_05c5_2164_694d);
-    assert_eq!(status.header.expect("a header").revision, 2);
+    assert_eq!(status.header.expect("response has a header").revision, 2);
     assert!(status.raft_index >= status.raft_applied_index && status.raft_applied_index > 0);
     assert_eq!((status.errors.len(), status.db_size_quota), (0, -1));
     let hash = wire::HashKvRequest { revision: 0 };
-    let hash = maintenance.hash_kv(hash).await.expect("it answers").into_inner();
+    let hash = maintenance.hash_kv(hash).await.expect("hash state").into_inner();
     assert_eq!((hash.hash_revision, hash.compact_revision), (2, -1));
     let alarms = wire::AlarmRequest::default();
-    let alarms = maintenance.alarm(alarms).await.expect("it answers").into_inner();
+    let alarms = maintenance.alarm(alarms).await.expect("list alarms").into_inner();
     assert!(alarms.alarms.is_empty());
-    assert_eq!(alarms.header.expect("a header").revision, 2);
+    assert_eq!(alarms.header.expect("response has a header").revision, 2);
 }
 
 #[tokio::test]
@@ -161,27 +174,27 @@ async fn alarms_are_activated_listed_and_deactivated() {
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let mut ask = async |action: i32, alarm: i32, member_id: u64| {
         let request = wire::AlarmRequest { action, alarm, member_id };
-        let answer = maintenance.alarm(request).await?.into_inner();
-        let alarms = answer.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm));
+        let response = maintenance.alarm(request).await?.into_inner();
+        let alarms = response.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm));
         Ok::<_, Status>(alarms.collect::<Vec<_>>())
     };
-    // Alarm 0 is NONE, 1 is NOSPACE, 2 is CORRUPT, and 9 is no alarm of etcd.
+    // Alarm 0 is NONE, 1 is NOSPACE, 2 is CORRUPT, and 9 is unknown to etcd.
     const GET: i32 = 0;
     const ACTIVATE: i32 = 1;
     const DEACTIVATE: i32 = 2;
-    assert_eq!(ask(ACTIVATE, 0, 7).await.expect("nothing is done"), []);
-    assert_eq!(ask(ACTIVATE, 1, 7).await.expect("it is activated"), [(7, 1)]);
-    assert_eq!(ask(ACTIVATE, 1, 7).await.expect("it is there"), [(7, 1)]);
-    assert_eq!(ask(ACTIVATE, 9, 8).await.expect("etcd accepts any number"), [(8, 9)]);
-    assert_eq!(ask(GET, 0, 0).await.expect("all are listed"), [(7, 1), (8, 9)]);
-    assert_eq!(ask(GET, 9, 0).await.expect("one kind is listed"), [(8, 9)]);
-    let rejected = kv.put(put("a", "1")).await.expect_err("there is no space");
+    assert_eq!(ask(ACTIVATE, 0, 7).await.expect("activate alarm NONE"), []);
+    assert_eq!(ask(ACTIVATE, 1, 7).await.expect("activate alarm"), [(7, 1)]);
+    assert_eq!(ask(ACTIVATE, 1, 7).await.expect("activate an active alarm"), [(7, 1)]);
+    assert_eq!(ask(ACTIVATE, 9, 8).await.expect("activate an alarm of unknown type"), [(8, 9)]);
+    assert_eq!(ask(GET, 0, 0).await.expect("list all alarms"), [(7, 1), (8, 9)]);
+    assert_eq!(ask(GET, 9, 0).await.expect("list alarms of one type"), [(8, 9)]);
+    let rejected = kv.put(put("a", "1")).await.expect_err("NOSPACE alarm is active");
     let message = "etcdserver: mvcc: database space exceeded";
     assert_eq!((rejected.code(), rejected.message()), (Code::ResourceExhausted, message));
-    kv.range(get("a")).await.expect("reads go on");
+    kv.range(get("a")).await.expect("read under an alarm");
     kv.delete_range(wire::DeleteRangeRequest { key: "a".into(), ..Default::default() })
         .await
-        .expect("deletions go on");
+        .expect("delete under an alarm");
 
     let (head, body) = served.page("/health").await;
     assert!(head.starts_with("HTTP/1.1 503"), "{head}");
@@ -190,18 +203,18 @@ async fn alarms_are_activated_listed_and_deactivated() {
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"ALARM UNKNOWN\"}\n");
     let (head, _) = served.page("/readyz").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("it is deactivated"), [(8, 9)]);
-    assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("it is gone"), []);
+    assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("deactivate alarm"), [(8, 9)]);
+    assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("deactivate an inactive alarm"), []);
     let (head, _) = served.page("/health?exclude=NOSPACE").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let (_, page) = served.page("/metrics").await;
     let active = r#"etcd_debugging_server_alarms{server_id="7",alarm_type="NOSPACE"} 1"#;
     assert_line(&page, active);
 
-    assert_eq!(ask(DEACTIVATE, 1, 7).await.expect("it is deactivated"), [(7, 1)]);
+    assert_eq!(ask(DEACTIVATE, 1, 7).await.expect("deactivate alarm"), [(7, 1)]);
     kv.put(put("a", "1")).await.expect("puts are accepted again");
-    assert_eq!(ask(ACTIVATE, 2, 7).await.expect("it is activated"), [(7, 2)]);
-    let rejected = kv.put(put("a", "1")).await.expect_err("data are damaged");
+    assert_eq!(ask(ACTIVATE, 2, 7).await.expect("activate alarm"), [(7, 2)]);
+    let rejected = kv.put(put("a", "1")).await.expect_err("CORRUPT alarm is active");
     let message = "etcdserver: corrupt cluster";
     assert_eq!((rejected.code(), rejected.message()), (Code::DataLoss, message));
     let (head, body) = served.page("/readyz/data_corruption").await;
@@ -217,28 +230,29 @@ async fn members_are_listed_with_a_header_without_revision() {
     let mut cluster = ClusterClient::new(served.channel().await);
     for linearizable in [false, true] {
         let request = wire::MemberListRequest { linearizable };
-        let answer = cluster.member_list(request).await.expect("it answers").into_inner();
-        let header = answer.header.expect("a header");
+        let response = cluster.member_list(request).await.expect("list members").into_inner();
+        let header = response.header.expect("response has a header");
         assert_eq!((header.revision, header.cluster_id), (0, 0xcdf8_1819_4e3a_8c32));
-        let [member] = answer.members.as_slice() else { panic!("one member") };
+        let [member] = response.members.as_slice() else { panic!("expected one member") };
         assert_eq!((member.name.as_str(), member.is_learner), ("default", false));
         assert_eq!(member.peer_ur_ls, ["http://localhost:2380"]);
     }
 }
 
 #[tokio::test]
-async fn the_answer_to_defragment_has_no_header() {
+async fn the_defragment_response_has_no_header() {
     let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let done = maintenance.defragment(wire::DefragmentRequest {}).await.expect("it is done");
+    let done = maintenance.defragment(wire::DefragmentRequest {}).await.expect("defragment");
     assert_eq!(done.into_inner().header, None);
 }
 
 #[tokio::test]
-async fn services_that_do_not_exist_yet_answer_unimplemented() {
+async fn services_that_do_not_exist_yet_return_unimplemented() {
     let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let rejected = maintenance.hash(wire::HashRequest {}).await.expect_err("it is not built");
+    let rejected =
+        maintenance.hash(wire::HashRequest {}).await.expect_err("method is unimplemented");
     assert_eq!(rejected.code(), Code::Unimplemented);
     assert!(rejected.message().contains("is not served by this version"), "{rejected}");
 }
@@ -251,18 +265,21 @@ async fn without_a_leader_only_serializable_reads_and_status_are_served() {
         Request::new(wire::RangeRequest { serializable: true, ..get("a") });
     with_leader_required
         .metadata_mut()
-        .insert("hasleader", "true".parse().expect("a metadata value"));
+        .insert("hasleader", "true".parse().expect("parse metadata value"));
     let rejected = kv.range(with_leader_required).await.expect_err("there is no leader");
     assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "etcdserver: no leader"));
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
-    assert_eq!(kv.range(stale).await.expect("it reads what it has").into_inner().count, 0);
+    assert_eq!(
+        kv.range(stale).await.expect("serializable read without a leader").into_inner().count,
+        0
+    );
     let rejected = kv.range(get("a")).await.expect_err("there is no leader");
     let timed_out = (Code::Unavailable, "etcdserver: request timed out");
     assert_eq!((rejected.code(), rejected.message()), timed_out);
     let rejected = kv.put(put("a", "1")).await.expect_err("there is no leader");
     assert_eq!((rejected.code(), rejected.message()), timed_out);
     let mut maintenance = MaintenanceClient::new(served.channel().await);
-    let status = maintenance.status(wire::StatusRequest {}).await.expect("it answers").into_inner();
+    let status = maintenance.status(wire::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
 }
 
@@ -271,8 +288,8 @@ async fn the_grpc_health_service_reports_the_state() {
     let served = TestServer::start().await;
     let mut health = HealthClient::new(served.channel().await);
     let all = tonic_health::pb::HealthCheckRequest { service: String::new() };
-    let answer = health.check(all).await.expect("it answers").into_inner();
-    assert_eq!(answer.status(), ServingStatus::Serving);
+    let response = health.check(all).await.expect("health check").into_inner();
+    assert_eq!(response.status(), ServingStatus::Serving);
     let unknown = tonic_health::pb::HealthCheckRequest { service: "unknown".to_owned() };
     let rejected = health.check(unknown).await.expect_err("there is no such service");
     assert_eq!(rejected.code(), Code::NotFound);
@@ -289,20 +306,25 @@ async fn reflection_lists_what_is_served() {
         message_request: Some(MessageRequest::ListServices(String::new())),
         ..Default::default()
     };
-    let answers = client.server_reflection_info(stream_of(request)).await;
-    let answer = answers.expect("it answers").into_inner().message().await.expect("an answer");
+    let responses = client.server_reflection_info(stream_of(request)).await;
+    let response = responses
+        .expect("open reflection stream")
+        .into_inner()
+        .message()
+        .await
+        .expect("receive message");
     let Some(MessageResponse::ListServicesResponse(list)) =
-        answer.and_then(|answer| answer.message_response)
+        response.and_then(|response| response.message_response)
     else {
-        panic!("a list of services")
+        panic!("expected a list of services")
     };
     let names: Vec<String> = list.service.into_iter().map(|service| service.name).collect();
     assert!(names.contains(&"etcdserverpb.KV".to_owned()), "{names:?}");
-    // The service for other members is on the peer port only.
+    // The peer service is only on the peer port.
     assert!(!names.iter().any(|name| name.contains("balsa.raft")), "{names:?}");
 }
 
-/// A stream with one request in it.
+/// A stream of one request.
 fn stream_of<T: Send + 'static>(request: T) -> impl tonic::IntoStreamingRequest<Message = T> {
     tonic::codegen::tokio_stream::once(request)
 }

@@ -1,4 +1,4 @@
-//! Tests of the pages that a node serves over plain HTTP: health, version and metrics.
+//! Tests of a node's plain HTTP endpoints: health, version and metrics.
 
 use super::support::{TestServer, assert_line, get, put, send_http};
 
@@ -21,12 +21,12 @@ async fn a_healthy_node_passes_all_health_checks() {
     assert_eq!(body, "ok\n");
 }
 
-/// The README lists pages for operators; each of them exists.
+/// Every endpoint that the README lists for operators exists.
 #[tokio::test]
 async fn the_pages_in_the_readme_exist() {
     let readme = include_str!("../../../../README.md");
     let operate = readme.split("\n## ").find(|section| section.starts_with("Operate\n"));
-    let words = operate.expect("the section is there").split('`');
+    let words = operate.expect("README has the section").split('`');
     let paths = words.filter_map(|word| {
         let path = word.strip_prefix("http://HOST:2379").unwrap_or(word);
         path.starts_with('/').then_some(path)
@@ -65,7 +65,7 @@ async fn versions_are_reported() {
     let served = TestServer::start().await;
     let (head, body) = served.page("/version").await;
     assert!(head.contains("Content-Type: application/json"), "{head}");
-    let versions: serde_json::Value = serde_json::from_str(&body).expect("it is JSON");
+    let versions: serde_json::Value = serde_json::from_str(&body).expect("parse JSON");
     for name in ["etcdserver", "etcdcluster", "storage"] {
         assert_eq!(versions[name], "3.6.0");
     }
@@ -76,9 +76,9 @@ async fn versions_are_reported() {
 async fn metrics_are_served_over_http_1_0_on_both_sockets() {
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
-    kv.put(put("a", "1")).await.expect("it is written");
-    kv.range(get("a")).await.expect("it is read");
-    kv.range(get("")).await.expect_err("no key");
+    kv.put(put("a", "1")).await.expect("put");
+    kv.range(get("a")).await.expect("range");
+    kv.range(get("")).await.expect_err("empty key");
     for address in [served.address, served.metrics] {
         let (head, text) = send_http(address, "GET /metrics HTTP/1.0\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.0 200 OK"), "{head}");
@@ -126,5 +126,8 @@ async fn other_paths_and_methods_are_rejected() {
         assert_eq!(body, "Method Not Allowed\n");
     }
     let (head, _) = send_http(served.metrics, "GET /version HTTP/1.0\r\n\r\n").await;
-    assert!(head.starts_with("HTTP/1.0 404 Not Found"), "that socket is for metrics: {head}");
+    assert!(
+        head.starts_with("HTTP/1.0 404 Not Found"),
+        "the metrics socket serves only metrics: {head}"
+    );
 }

@@ -1,4 +1,4 @@
-//! The service `Lease`: streams of renewals.
+//! Tests of the `Lease` service's keep-alive streams.
 
 use balsa::PutRequest;
 use balsa::api::Options;
@@ -15,38 +15,39 @@ use super::support::{TIMEOUT, TestServer, assert_line, put, until};
 type Renewals =
     (mpsc::Sender<wire::LeaseKeepAliveRequest>, Streaming<wire::LeaseKeepAliveResponse>);
 
-/// Opens a stream of renewals.
+/// Opens a keep-alive stream.
 async fn open(channel: Channel) -> Renewals {
     let (sender, requests) = mpsc::channel(100);
     let mut client = LeaseClient::new(channel);
-    let answers = client.lease_keep_alive(ReceiverStream::new(requests)).await;
-    (sender, answers.expect("the stream is open").into_inner())
+    let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await;
+    (sender, responses.expect("open keep-alive stream").into_inner())
 }
 
 async fn grant(channel: Channel, id: i64, ttl: i64) -> wire::LeaseGrantResponse {
     let granted = LeaseClient::new(channel).lease_grant(wire::LeaseGrantRequest { id, ttl }).await;
-    granted.expect("it is granted").into_inner()
+    granted.expect("grant lease").into_inner()
 }
 
 #[tokio::test]
-async fn renewals_are_answered_in_their_order() {
+async fn keep_alive_responses_arrive_in_request_order() {
     let served = TestServer::start().await;
     let channel = served.channel().await;
     grant(channel.clone(), 1, 50).await;
     grant(channel.clone(), 2, 3600).await;
-    let (sender, mut answers) = open(channel).await;
+    let (sender, mut responses) = open(channel).await;
     for id in [1, 2, 3, 1] {
-        sender.send(wire::LeaseKeepAliveRequest { id }).await.expect("the stream is open");
+        sender.send(wire::LeaseKeepAliveRequest { id }).await.expect("send keep-alive");
     }
     // Lease 3 does not exist, so its TTL is 0.
     for expected in [(1, 50), (2, 3600), (3, 0), (1, 50)] {
-        let answer = answers.message().await.expect("no error").expect("an answer");
-        assert_eq!((answer.id, answer.ttl), expected);
-        assert_eq!(answer.header.expect("it has a header").revision, 1);
+        let response =
+            responses.message().await.expect("receive message").expect("stream has a response");
+        assert_eq!((response.id, response.ttl), expected);
+        assert_eq!(response.header.expect("response has a header").revision, 1);
     }
     drop(sender);
     assert!(
-        answers.message().await.expect("no error").is_none(),
+        responses.message().await.expect("receive message").is_none(),
         "the server ends the stream after the client"
     );
     let text = served.metrics_text().await;
@@ -63,7 +64,7 @@ async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
     assert_eq!(granted.ttl, 2, "one and a half election timeouts, rounded up");
 }
 
-/// The time of a lease comes from the leader, but its keys from the member that answers.
+/// A lease's remaining TTL comes from the leader, but its keys come from the responding member.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
     let (served, others) = TestServer::with_others().await;
@@ -71,7 +72,7 @@ async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
     until("another member leads", async || {
         let status = served.client.status();
         if status.role == RoleName::Leader {
-            // This may fail while the other one starts.
+            // This may fail while the other member is starting.
             let _ = served.client.move_leader(other.header().member).await;
         }
         status.role != RoleName::Leader && status.leader.is_some()
@@ -79,23 +80,23 @@ async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
     .await;
     let mut client = LeaseClient::new(served.channel().await);
     for _ in 0..20 {
-        let id = other.grant_lease(TIMEOUT).await.expect("it is granted").lease;
-        // It takes some time until all members have a large value.
+        let id = other.grant_lease(TIMEOUT).await.expect("grant lease").lease;
+        // A large value takes a while to replicate.
         let put = PutRequest { lease: id, ..PutRequest::of("a", vec![0; 1 << 20]) };
-        other.put_with(put).await.expect("the lease exists");
+        other.put_with(put).await.expect("put with lease");
         let request = wire::LeaseTimeToLiveRequest { id, keys: true };
-        let answer = client.lease_time_to_live(request).await.expect("it is answered");
-        assert_eq!(answer.into_inner().keys, ["a"]);
+        let response = client.lease_time_to_live(request).await.expect("get lease TTL");
+        assert_eq!(response.into_inner().keys, ["a"]);
     }
 }
 
-/// Some clients do not connect again after a stream that ends without an error.
+/// Some clients do not reconnect if a stream ends without an error.
 #[tokio::test]
 async fn open_streams_end_with_an_error_when_the_server_stops() {
     let served = TestServer::with(Options { drain_timeout: TIMEOUT, ..Options::default() }).await;
-    let (_sender, mut answers) = open(served.channel().await).await;
+    let (_sender, mut responses) = open(served.channel().await).await;
     served.server.shutdown().await;
-    let status = answers.message().await.expect_err("the server stops");
+    let status = responses.message().await.expect_err("the server stops");
     let expected = (Code::Unavailable, "etcdserver: server stopped");
     assert_eq!((status.code(), status.message()), expected);
 }
@@ -105,7 +106,7 @@ async fn open_streams_do_not_count_as_requests() {
     let served = TestServer::with(Options { open_requests: 1, ..Options::default() }).await;
     let channel = served.channel().await;
     let streams = [open(channel.clone()).await, open(channel.clone()).await];
-    served.kv().await.put(put("a", "1")).await.expect("it is admitted");
+    served.kv().await.put(put("a", "1")).await.expect("put is admitted");
     grant(channel, 1, 50).await;
     drop(streams);
 }
@@ -119,7 +120,7 @@ async fn one_connection_cannot_take_all_streams() {
         let (sender, requests) = mpsc::channel(1);
         let mut client = LeaseClient::new(channel.clone());
         match client.lease_keep_alive(ReceiverStream::new(requests)).await {
-            Ok(answers) => streams.push((sender, answers)),
+            Ok(responses) => streams.push((sender, responses)),
             Err(status) => break status,
         }
     };
@@ -140,7 +141,7 @@ async fn a_stream_that_requires_a_leader_ends_without_one() {
     let served = TestServer::without_leader().await;
     let (_sender, requests) = mpsc::channel(1);
     let mut request = Request::new(ReceiverStream::new(requests));
-    let required = "true".parse().expect("a metadata value");
+    let required = "true".parse().expect("parse metadata value");
     request.metadata_mut().insert("hasleader", required);
     let mut client = LeaseClient::new(served.channel().await);
     let rejected = client.lease_keep_alive(request).await.expect_err("there is no leader");

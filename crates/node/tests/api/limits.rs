@@ -1,4 +1,4 @@
-//! Tests of the API's limits: size and number of requests, connections, time.
+//! Tests of the API's limits: request size, concurrency, connections and timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -25,17 +25,17 @@ async fn large_requests_are_rejected_by_size() {
         value: vec![0; bytes].into(),
         ..Default::default()
     };
-    kv.put(of_size(900)).await.expect("it is small enough");
-    let rejected = kv.put(of_size(1100)).await.expect_err("it is too large");
+    kv.put(of_size(900)).await.expect("put below the size limit");
+    let rejected = kv.put(of_size(1100)).await.expect_err("request exceeds the size limit");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert_eq!(rejected.message(), "etcdserver: request is too large");
     let bound = small_limits().message_bytes();
-    let rejected = kv.put(of_size(bound + 1)).await.expect_err("it is not even read");
+    let rejected = kv.put(of_size(bound + 1)).await.expect_err("message exceeds the gRPC limit");
     assert_eq!(rejected.code(), Code::ResourceExhausted);
     let words = "grpc: received message larger than max (";
     assert!(rejected.message().starts_with(words), "{rejected}");
     assert!(rejected.message().ends_with(&format!(" vs. {bound})")), "{rejected}");
-    kv.put(put("a", "1")).await.expect("the connection goes on");
+    kv.put(put("a", "1")).await.expect("put after a rejected request");
 }
 
 #[tokio::test]
@@ -46,9 +46,9 @@ async fn large_transactions_are_rejected_by_steps_and_depth() {
         success: vec![op(Op::RequestRange(get("a"))); steps],
         ..Default::default()
     };
-    kv.txn(of_steps(3)).await.expect("it is short enough");
+    kv.txn(of_steps(3)).await.expect("txn within the operation limit");
     let too_many = "etcdserver: too many operations in txn request";
-    let rejected = kv.txn(of_steps(4)).await.expect_err("it is too long");
+    let rejected = kv.txn(of_steps(4)).await.expect_err("txn has too many operations");
     assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
     let served = TestServer::start().await;
     let mut kv = served.kv().await;
@@ -60,8 +60,8 @@ async fn large_transactions_are_rejected_by_steps_and_depth() {
         }
         txn
     };
-    kv.txn(nested(32)).await.expect("it is flat enough");
-    let rejected = kv.txn(nested(33)).await.expect_err("it is too deep");
+    kv.txn(nested(32)).await.expect("txn within the depth limit");
+    let rejected = kv.txn(nested(33)).await.expect_err("txn is nested too deeply");
     assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
 }
 
@@ -70,21 +70,21 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
     let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
     let mut first = served.kv().await;
     let mut second = served.kv().await;
-    first.put(put("a", "1")).await.expect("below the limit");
-    second.put(put("a", "2")).await.expect("below the limit");
+    first.put(put("a", "1")).await.expect("put below the connection limit");
+    second.put(put("a", "2")).await.expect("put below the connection limit");
     let address = served.address;
     let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     let third = tokio::spawn(async move { send_http(address, page).await });
     for _ in 0..50 {
-        first.put(put("a", "3")).await.expect("it is connected");
+        first.put(put("a", "3")).await.expect("put on an open connection");
     }
     assert!(!third.is_finished(), "the limit was reached");
     assert!(
         served.metrics_text().await.contains("process_open_fds"),
-        "the socket for metrics has its own limit"
+        "the metrics socket has its own limit"
     );
     drop(second);
-    let (head, _) = third.await.expect("it does not panic");
+    let (head, _) = third.await.expect("join task");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
 }
 
@@ -104,9 +104,8 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
     until("the call is canceled", async || served.metrics_text().await.contains(&canceled)).await;
 }
 
-/// A gRPC call as bytes of HTTP/1.1. No gRPC client is used, because a client would apply the
-/// timeout itself; here the node must do it. `length` is the size of the body that the client
-/// announces, in bytes.
+/// A gRPC call as raw HTTP/1.1. A gRPC client would enforce the timeout itself, but here the node
+/// must. `length` is the declared size of the body, in bytes.
 fn call(path: &str, headers: &str, length: usize, body: &str) -> String {
     format!(
         "POST {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
@@ -115,9 +114,9 @@ fn call(path: &str, headers: &str, length: usize, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_call_ends_at_the_timeout_that_its_client_gave() {
+async fn a_call_ends_at_the_deadline_of_its_client() {
     let served = TestServer::without_leader().await;
-    // The message {key: "a"}, after gRPC's prefix of five bytes.
+    // The message {key: "a"}, after gRPC's five-byte prefix.
     let message = "\0\0\0\0\x03\x0a\x01a";
     // The timeout is 50 ms.
     let request = call("/etcdserverpb.KV/Put", "grpc-timeout: 50m\r\n", 8, message);
@@ -158,7 +157,7 @@ async fn calls_beyond_the_limit_are_rejected_before_their_body_arrives() {
         .status(wire::StatusRequest {})
         .await
         .expect("the limit does not apply to maintenance");
-    waits.await.expect("it ends").expect_err("there is no leader");
+    waits.await.expect("join task").expect_err("there is no leader");
     let text = served.metrics_text().await;
     assert_line(&text, "balsa_open_requests 0");
     assert_line(&text, "balsa_requests_refused_total 1");
@@ -169,11 +168,11 @@ async fn a_silent_connection_is_closed() {
     let options = Options { head_timeout: Duration::from_millis(50), ..Options::default() };
     let served = TestServer::with(options).await;
     for sent in ["", "GET /health HTTP/1.1\r\nhost: "] {
-        let mut stream = TcpStream::connect(served.address).await.expect("it listens");
-        stream.write_all(sent.as_bytes()).await.expect("it is read");
+        let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+        stream.write_all(sent.as_bytes()).await.expect("write to socket");
         let mut rest = Vec::new();
         let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
-        closed.expect("it is closed in time").expect("it is closed in order");
+        closed.expect("connection closes in time").expect("connection closes cleanly");
     }
 }
 
@@ -182,12 +181,12 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
     let options = Options { concurrent_streams: 1, ..Options::default() };
     let served = TestServer::without_leader_and(options).await;
     let mut kv = served.kv().await;
-    // The client learns the limit with the first answer.
+    // The client learns the limit with the first response.
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
-    kv.range(stale).await.expect("it reads what it has");
+    kv.range(stale).await.expect("serializable read without a leader");
     let began = Instant::now();
     let mut other = kv.clone();
-    // Each put waits one second for a leader. One after the other, they take two seconds.
+    // Each put waits one second for a leader, so in sequence they take two seconds.
     let (one, two) = tokio::join!(kv.put(put("a", "1")), other.put(put("a", "1")));
     assert!(one.is_err() && two.is_err());
     assert!(began.elapsed() > Duration::from_millis(1800), "{:?}", began.elapsed());
@@ -196,28 +195,29 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
 #[tokio::test]
 async fn a_client_that_only_sends_pings_is_disconnected() {
     let served = TestServer::start().await;
-    let mut stream = TcpStream::connect(served.address).await.expect("it listens");
+    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
-    stream.write_all(&[&preface[..], &settings].concat()).await.expect("it is read");
-    // After the acknowledgement of the settings, the node sends only answers to pings.
+    stream.write_all(&[&preface[..], &settings].concat()).await.expect("write to socket");
+    // After acknowledging the settings, the node sends only ping acknowledgements.
     let (mut received, acknowledged) = (Vec::new(), [0, 0, 0, 4, 1, 0, 0, 0, 0]);
     while !received.windows(9).any(|found| found == acknowledged) {
-        let read = stream.read_buf(&mut received).await.expect("it goes on");
-        assert!(read > 0, "it is cut off too early");
+        let read = stream.read_buf(&mut received).await.expect("read from socket");
+        assert!(read > 0, "connection closed too early");
     }
-    // The node answers three pings. At the fourth it sends the reason and closes the
+    // The node acknowledges three pings. On the fourth, it sends the reason and closes the
     // connection.
     for number in 1..=4 {
-        stream.write_all(&ping).await.expect("it is read");
-        let answers = |bytes: &[u8]| bytes.windows(8).filter(|found| *found == &ping[9..]).count();
-        while number < 4 && answers(&received) < number {
-            let read = stream.read_buf(&mut received).await.expect("it goes on");
-            assert!(read > 0, "it is cut off too early");
+        stream.write_all(&ping).await.expect("write to socket");
+        let responses =
+            |bytes: &[u8]| bytes.windows(8).filter(|found| *found == &ping[9..]).count();
+        while number < 4 && responses(&received) < number {
+            let read = stream.read_buf(&mut received).await.expect("read from socket");
+            assert!(read > 0, "connection closed too early");
         }
     }
     let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
-    closed.expect("it is closed in time").expect("it is closed in order");
+    closed.expect("connection closes in time").expect("connection closes cleanly");
     assert!(received.ends_with(b"\x00\x00\x00\x0btoo_many_pings"), "{received:?}");
 }

@@ -1,4 +1,4 @@
-//! Tests of etcd's API over real sockets: with a server in this process, and with the binary.
+//! Tests of the etcd API over real sockets, against an in-process server and against the binary.
 
 mod binary;
 mod dev_command;

@@ -1,4 +1,4 @@
-//! Starts the binary `balsa` as a child process.
+//! Runs the `balsa` binary as a child process.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -27,17 +27,16 @@ pub fn balsa() -> Command {
 
 /// Runs the binary until it exits. Returns its exit code, standard output and standard error.
 pub fn run(flags: &[&str]) -> (Option<i32>, String, String) {
-    let Output { status, stdout, stderr } =
-        balsa().args(flags).output().expect("the binary starts");
-    let text = |bytes| String::from_utf8(bytes).expect("it writes text");
+    let Output { status, stdout, stderr } = balsa().args(flags).output().expect("run balsa");
+    let text = |bytes| String::from_utf8(bytes).expect("output is UTF-8");
     (status.code(), text(stdout), text(stderr))
 }
 
-/// A running process of `balsa`: a node, or a cluster of `balsa dev`. Killed when dropped.
+/// A running `balsa` process: a node or a `balsa dev` cluster. Killed on drop.
 pub struct Running {
     child: Child,
     log: PathBuf,
-    /// The address that only this process uses.
+    /// The address reserved for this process.
     pub ip: Ipv4Addr,
 }
 
@@ -55,80 +54,80 @@ impl Running {
         Running::start(command, directory, ip)
     }
 
-    /// Starts a command in a directory; its errors go to a file there.
+    /// Spawns a command in a directory and redirects its stderr to a file there.
     pub fn start(mut command: Command, directory: &Path, ip: Ipv4Addr) -> Running {
         let log = directory.join("stderr");
-        let file = File::create(&log).expect("a file");
-        // In its own process group it does not receive signals from the terminal.
+        let file = File::create(&log).expect("create log file");
+        // A separate process group shields the child from the terminal's signals.
         command.current_dir(directory).stderr(file).process_group(0);
-        let child = command.spawn().expect("the binary starts");
+        let child = command.spawn().expect("spawn balsa");
         Running { child, log, ip }
     }
 
-    /// The address for clients.
+    /// The client address.
     pub fn client(&self) -> SocketAddr {
         SocketAddr::from((self.ip, 2379))
     }
 
-    /// The child itself.
+    /// The child process.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 
-    /// What it logged.
+    /// The log so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until it serves reads and writes.
+    /// Waits until the node serves reads and writes.
     pub async fn ready(&mut self) {
-        let what = "it is ready";
+        let what = "node is ready";
         until(what, async || {
-            let ended = self.child.try_wait().expect("the state of the process can be read");
-            assert!(ended.is_none(), "it ended: {ended:?}\n{}", self.log());
+            let ended = self.child.try_wait().expect("poll process status");
+            assert!(ended.is_none(), "process exited: {ended:?}\n{}", self.log());
             self.log().contains("ready to serve client requests")
         })
         .await;
     }
 
-    /// Requests a page. Returns the head and the body of the answer.
+    /// Sends an HTTP request. Returns the response's head and body.
     pub async fn page(&self, path: &str) -> (String, String) {
         send_http(self.client(), &format!("GET {path} HTTP/1.0\r\n\r\n")).await
     }
 
-    /// Whether the address for clients accepts connections.
+    /// Whether the client address accepts connections.
     pub async fn listens(&self) -> bool {
         TcpStream::connect(self.client()).await.is_ok()
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("the process is there");
+        kill_process(Pid::from_child(&self.child), signal).expect("send signal");
     }
 
-    /// Waits until it has ended.
+    /// Waits for the process to exit.
     pub async fn ended(&mut self) -> ExitStatus {
         let mut status = None;
-        until("it ends", async || {
-            status = self.child.try_wait().expect("the state of the process can be read");
+        until("process exits", async || {
+            status = self.child.try_wait().expect("poll process status");
             status.is_some()
         })
         .await;
-        status.expect("it has ended")
+        status.expect("process has exited")
     }
 
-    /// Stops it with SIGTERM. It must exit with code 0 within seconds.
+    /// Sends SIGTERM. The process must exit with code 0 within seconds.
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
         let ended = tokio::time::timeout(Duration::from_secs(8), self.ended()).await;
-        let status = ended.expect("it ends within seconds");
+        let status = ended.expect("process exits in time");
         assert_eq!(status.code(), Some(0), "{}", self.log());
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Killing fails only if the process has already ended.
+        // Killing fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {

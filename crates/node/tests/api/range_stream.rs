@@ -1,4 +1,4 @@
-//! Tests of `RangeStream`, which returns a range in pieces: each message has some of the keys.
+//! Tests of `RangeStream`, which returns a range in chunks, one per message.
 
 use balsa::api::Options;
 use proto::etcdserverpb as wire;
@@ -10,44 +10,44 @@ const KEYS: usize = 300;
 
 /// A server whose store has the keys `k000` to `k299`.
 async fn filled() -> TestServer {
-    // With this limit, a piece has at most about 20 keys.
+    // With this limit, a chunk has at most about 20 keys.
     let served = TestServer::with(Options { request_bytes: 2500, ..Options::default() }).await;
     for number in 0..KEYS {
-        served.client.put(format!("k{number:03}"), vec![7; 100]).await.expect("it is written");
+        served.client.put(format!("k{number:03}"), vec![7; 100]).await.expect("put");
     }
     served
 }
 
-/// A request to read all keys that begin with `k`.
+/// A request for all keys with the prefix `k`.
 fn all() -> wire::RangeRequest {
     wire::RangeRequest { range_end: "l".into(), ..get("k") }
 }
 
-async fn pieces(
+async fn chunks(
     served: &TestServer,
     request: wire::RangeRequest,
 ) -> Result<Vec<wire::RangeResponse>, Status> {
     let mut stream = served.kv().await.range_stream(request).await?.into_inner();
-    let mut pieces = Vec::new();
-    while let Some(piece) = stream.message().await? {
-        pieces.push(piece.range_response.expect("a piece has a response"));
+    let mut chunks = Vec::new();
+    while let Some(chunk) = stream.message().await? {
+        chunks.push(chunk.range_response.expect("chunk has a response"));
     }
-    Ok(pieces)
+    Ok(chunks)
 }
 
 #[tokio::test]
-async fn the_pieces_together_are_the_range() {
+async fn the_chunks_add_up_to_the_range() {
     let served = filled().await;
-    let whole = served.kv().await.range(all()).await.expect("it is read").into_inner();
-    let pieces = pieces(&served, all()).await.expect("it is read");
-    assert_eq!(pieces[0].kvs.len(), 10, "the first piece is small");
-    assert!(pieces.len() > 10, "and there are many");
-    let (last, others) = pieces.split_last().expect("there are some");
-    for piece in others {
-        assert_eq!((&piece.header, piece.count, piece.more), (&None, 0, false));
+    let whole = served.kv().await.range(all()).await.expect("range").into_inner();
+    let chunks = chunks(&served, all()).await.expect("stream range");
+    assert_eq!(chunks[0].kvs.len(), 10, "the first chunk is small");
+    assert!(chunks.len() > 10, "the range spans many chunks");
+    let (last, others) = chunks.split_last().expect("at least one chunk");
+    for chunk in others {
+        assert_eq!((&chunk.header, chunk.count, chunk.more), (&None, 0, false));
     }
     assert_eq!((last.count, last.more, &last.header), (KEYS as i64, false, &whole.header));
-    let together: Vec<_> = pieces.into_iter().flat_map(|piece| piece.kvs).collect();
+    let together: Vec<_> = chunks.into_iter().flat_map(|chunk| chunk.kvs).collect();
     assert_eq!(together, whole.kvs);
 }
 
@@ -55,36 +55,40 @@ async fn the_pieces_together_are_the_range() {
 async fn limits_counts_and_old_revisions_work_as_in_a_range() {
     let served = filled().await;
     let limited = wire::RangeRequest { limit: 25, ..all() };
-    let found = pieces(&served, limited).await.expect("it is read");
-    assert_eq!(found.iter().map(|piece| piece.kvs.len()).collect::<Vec<_>>(), [10, 15]);
+    let found = chunks(&served, limited).await.expect("stream range");
+    assert_eq!(found.iter().map(|chunk| chunk.kvs.len()).collect::<Vec<_>>(), [10, 15]);
     assert_eq!((found[1].count, found[1].more), (KEYS as i64, true));
     let counted = wire::RangeRequest { count_only: true, ..all() };
-    let found = pieces(&served, counted).await.expect("it is counted");
+    let found = chunks(&served, counted).await.expect("stream range");
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].count, found[0].kvs.len()), (KEYS as i64, 0));
     // The first key was written in revision 2, so revision 12 has 11 keys.
     let old = wire::RangeRequest { revision: 12, ..all() };
-    let found = pieces(&served, old).await.expect("it is read");
-    let last = found.last().expect("there are some");
-    assert_eq!(found.iter().map(|piece| piece.kvs.len()).sum::<usize>(), 11);
-    assert_eq!(last.header.expect("a header").revision, KEYS as i64 + 1, "the newest revision");
+    let found = chunks(&served, old).await.expect("stream range");
+    let last = found.last().expect("at least one chunk");
+    assert_eq!(found.iter().map(|chunk| chunk.kvs.len()).sum::<usize>(), 11);
+    assert_eq!(
+        last.header.expect("response has a header").revision,
+        KEYS as i64 + 1,
+        "the newest revision"
+    );
     let nothing = wire::RangeRequest { key: "x".into(), ..Default::default() };
-    let found = pieces(&served, nothing).await.expect("it is read");
+    let found = chunks(&served, nothing).await.expect("stream range");
     assert_eq!((found.len(), found[0].count, found[0].header.is_some()), (1, 0, true));
 }
 
-/// Keys sorted by another field than the key arrive in the same order as from a range. The sort
-/// targets are the version (1), the revision of the last change (3) and the value (4).
+/// Keys sorted by a field other than the key arrive in the same order as from `Range`. The sort
+/// targets are version (1), mod revision (3) and value (4).
 #[tokio::test]
 async fn other_sort_orders_work_as_in_a_range() {
     let served = filled().await;
     // The first key now has the highest version, revision and value.
-    served.client.put("k000", "again").await.expect("it is written");
+    served.client.put("k000", "again").await.expect("put");
     for (sort_target, limit) in [(1, 0), (3, 0), (4, 0), (3, 25)] {
         let request = wire::RangeRequest { sort_target, limit, ..all() };
-        let whole = served.kv().await.range(request.clone()).await.expect("it is read");
-        let pieces = pieces(&served, request).await.expect("it is read");
-        let together: Vec<_> = pieces.into_iter().flat_map(|piece| piece.kvs).collect();
+        let whole = served.kv().await.range(request.clone()).await.expect("range");
+        let chunks = chunks(&served, request).await.expect("stream range");
+        let together: Vec<_> = chunks.into_iter().flat_map(|chunk| chunk.kvs).collect();
         assert_eq!(together, whole.into_inner().kvs, "by {sort_target}, limit {limit}");
         // With a limit, the response ends before this key.
         let is_last = together.last().is_some_and(|kv| kv.key == "k000");
@@ -96,13 +100,13 @@ async fn other_sort_orders_work_as_in_a_range() {
 async fn unsupported_options_are_rejected() {
     let served = TestServer::start().await;
     let descending = wire::RangeRequest { sort_order: 2, ..all() };
-    let rejected = pieces(&served, descending).await.expect_err("it needs all keys");
+    let rejected = chunks(&served, descending).await.expect_err("option cannot be streamed");
     assert_eq!(rejected.code(), Code::Unimplemented);
     assert_eq!(rejected.message(), "RangeStream does not support custom sort orders");
     let filtered = wire::RangeRequest { min_mod_revision: 1, ..all() };
-    let rejected = pieces(&served, filtered).await.expect_err("it needs all keys");
+    let rejected = chunks(&served, filtered).await.expect_err("option cannot be streamed");
     assert_eq!(rejected.message(), "RangeStream does not support revision filters");
     let future = wire::RangeRequest { revision: 99, ..all() };
-    let rejected = pieces(&served, future).await.expect_err("a future revision");
+    let rejected = chunks(&served, future).await.expect_err("a future revision");
     assert_eq!(rejected.code(), Code::OutOfRange);
 }

@@ -1,4 +1,4 @@
-//! Tests of large reads, and of writes that return much data.
+//! Tests of large reads, and of writes with large responses.
 
 use balsa::api::Options;
 use proto::etcdserverpb as wire;
@@ -7,8 +7,7 @@ use wire::request_op::Request as Op;
 
 use super::support::{TestServer, get, op, put, until};
 
-/// The number of reads that wait for a leader. It is larger than the number of large reads that may
-/// run at the same time.
+/// The number of reads that wait for a leader. It exceeds the concurrency limit for large reads.
 const WAITING_READS: usize = 20;
 
 /// A request to read all keys.
@@ -29,21 +28,21 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
                 let txn = wire::TxnRequest { success, ..Default::default() };
                 kv.txn(txn).await.map(drop)
             } else {
-                let mut pieces = kv.range_stream(all()).await?.into_inner();
-                pieces.message().await.map(drop)
+                let mut chunks = kv.range_stream(all()).await?.into_inner();
+                chunks.message().await.map(drop)
             }
         }));
     }
     let all_open = format!("\nbalsa_open_requests {WAITING_READS}\n");
-    until("all wait", async || served.metrics_text().await.contains(&all_open)).await;
+    until("all reads are waiting", async || served.metrics_text().await.contains(&all_open)).await;
     let stale = wire::RangeRequest { serializable: true, ..all() };
-    served.kv().await.range(stale).await.expect("it reads what it has");
+    served.kv().await.range(stale).await.expect("serializable read without a leader");
     assert!(
         waiting.iter().any(|read| !read.is_finished()),
         "the serializable read waited for the others"
     );
     for read in waiting {
-        read.await.expect("it does not panic").expect_err("there is no leader");
+        read.await.expect("join task").expect_err("there is no leader");
     }
 }
 
@@ -56,40 +55,42 @@ async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status>
     served.kv().await.txn(wire::TxnRequest { success, ..Default::default() }).await.map(drop)
 }
 
-/// A transaction with too large an answer is rejected, if the size is known before it runs. If
-/// not, the error says that the transaction is done.
+/// A transaction whose response is too large is rejected if the size is known in advance. Otherwise
+/// the error states that the transaction was applied.
 #[tokio::test]
-async fn the_error_for_a_too_large_answer_says_whether_the_write_is_done() {
+async fn the_error_for_an_oversized_response_reports_whether_the_write_was_applied() {
     let served = TestServer::with(Options::default()).await;
-    let error = write_and_read(&served, 100).await.expect_err("the answer is too large");
+    let error = write_and_read(&served, 100).await.expect_err("response is too large");
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
-    assert!(served.client.get("large").await.expect("it is read").is_some());
-    let rejected = write_and_read(&served, 100).await.expect_err("it would be too large");
+    assert!(served.client.get("large").await.expect("get").is_some());
+    let rejected =
+        write_and_read(&served, 100).await.expect_err("response size is known to be too large");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert_eq!(rejected.message(), "etcdserver: request is too large");
-    assert_eq!(served.client.revision(), 2, "nothing was done");
-    write_and_read(&served, 10).await.expect("it is small enough");
+    assert_eq!(served.client.revision(), 2, "nothing was written");
+    write_and_read(&served, 10).await.expect("response within the size limit");
 }
 
-/// The previous values that a deletion returns count as reads. If they are too large for one
-/// answer, the deletion is rejected before it runs.
+/// The previous values that a delete returns count as reads. If they do not fit in one response,
+/// the delete is rejected before it runs.
 #[tokio::test]
 async fn a_deletion_with_too_large_previous_values_is_rejected() {
     let served = TestServer::with(Options::default()).await;
     for number in 0..65 {
-        served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("it is written");
+        served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("put");
     }
     let revision = served.client.revision();
     let deletion =
         |prev_kv| wire::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv };
-    let rejected = served.kv().await.delete_range(deletion(true)).await.expect_err("too large");
+    let rejected =
+        served.kv().await.delete_range(deletion(true)).await.expect_err("response is too large");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(
         rejected.message().ends_with("delete smaller ranges, one after the other"),
         "{rejected}"
     );
-    assert_eq!(served.client.revision(), revision, "nothing was done");
-    let done = served.kv().await.delete_range(deletion(false)).await.expect("it is done");
+    assert_eq!(served.client.revision(), revision, "nothing was written");
+    let done = served.kv().await.delete_range(deletion(false)).await.expect("delete range");
     assert_eq!(done.into_inner().deleted, 65);
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::process::{Running, balsa};
 use super::support::put;
 
-/// Starts a node. The flags say under which URL its peers reach it.
+/// Starts a node whose flags set its advertised peer URL.
 fn node(directory: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let mut command = balsa();
@@ -21,15 +21,15 @@ fn node(directory: &Path, ip: Ipv4Addr, flags: &[&str]) -> Running {
     Running::start(command, directory, ip)
 }
 
-/// The lines of a log with this message.
+/// The log lines with this message.
 fn lines(log: &str, message: &str) -> Vec<Value> {
-    let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("it is JSON"));
+    let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("encode token"));
     lines.filter(|line| line["msg"] == message).collect()
 }
 
 #[tokio::test]
 async fn flags_that_the_data_directory_overrules_are_reported() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let peer = format!("http://{ip}:2380");
     let first_flags = ["--initial-advertise-peer-urls", &peer];
@@ -76,14 +76,14 @@ async fn flags_that_the_data_directory_overrules_are_reported() {
 
 #[tokio::test]
 async fn the_line_node_opened_describes_the_node_and_its_data() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let (client, peer) = (format!("http://{ip}:2379"), format!("http://{ip}:2380"));
     let flags = ["--initial-advertise-peer-urls", &peer];
     let mut first = node(directory.path(), ip, &flags);
     first.ready().await;
-    let mut kv = KvClient::connect(client.clone()).await.expect("it serves");
-    kv.put(put("a", "1")).await.expect("it is written");
+    let mut kv = KvClient::connect(client.clone()).await.expect("connect to node");
+    kv.put(put("a", "1")).await.expect("put");
     first.stop().await;
     let first_log = first.log();
     // The second process overwrites the log file of the first.
@@ -100,9 +100,9 @@ async fn the_line_node_opened_describes_the_node_and_its_data() {
         assert_eq!(line["client_urls"], client.as_str());
         assert_eq!(number(line, "log_first"), number(&new, "log_first"));
     }
-    assert!(number(&new, "log_last") < number(&new, "log_first"), "nothing was there: {new}");
+    assert!(number(&new, "log_last") < number(&new, "log_first"), "the log was empty: {new}");
     assert!(number(&again, "log_last") >= number(&again, "log_first"), "{again}");
     assert!(number(&again, "log_last") >= number(&again, "applied"), "{again}");
-    // At its first start, the node became the leader of term 1 and wrote entries.
+    // On its first start, the node became the leader of term 1 and wrote entries.
     assert_eq!((number(&again, "log_last_term"), number(&again, "term")), (1, 1), "{again}");
 }

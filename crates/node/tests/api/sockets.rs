@@ -1,4 +1,4 @@
-//! Tests of the addresses on which a node listens: free ports, Unix sockets, host names.
+//! Tests of listen addresses: ephemeral ports, Unix sockets and host names.
 
 use std::path::Path;
 
@@ -10,24 +10,24 @@ use super::process::{Running, balsa};
 use super::support::{get, put};
 
 async fn kv(url: &str) -> KvClient<Channel> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).expect("it is a URL");
-    KvClient::new(endpoint.connect().await.expect("it listens"))
+    let endpoint = Endpoint::from_shared(url.to_owned()).expect("parse URL");
+    KvClient::new(endpoint.connect().await.expect("connect to node"))
 }
 
-/// The addresses at which the node serves clients, from its log.
+/// The client addresses that the node has logged.
 fn serves_at(node: &Running) -> Vec<String> {
     let log = node.log();
     let lines = log.lines().filter(|line| line.contains("serving client traffic insecurely"));
     let address = |line| {
-        let line: serde_json::Value = serde_json::from_str(line).expect("a line is JSON");
-        line["address"].as_str().expect("it says where").to_owned()
+        let line: serde_json::Value = serde_json::from_str(line).expect("parse JSON");
+        line["address"].as_str().expect("log line has an address").to_owned()
     };
     lines.map(address).collect()
 }
 
 #[tokio::test]
 async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = tempfile::tempdir().expect("create temp dir");
     let ip = loopback();
     let any = format!("http://{ip}:0");
     let mut command = balsa();
@@ -44,11 +44,11 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
 
     let path = home.path().join("client.sock");
     let mut by_path = kv(&format!("unix://{}", path.display())).await;
-    by_path.put(put("a", "1")).await.expect("it is written");
-    let [tcp, unix] = &serves_at(&node)[..] else { panic!("it serves at two places: {log}") };
+    by_path.put(put("a", "1")).await.expect("put");
+    let [tcp, unix] = &serves_at(&node)[..] else { panic!("expected two client addresses: {log}") };
     assert_eq!(unix, "unix://client.sock");
     assert!(!tcp.ends_with(":0"), "{tcp}");
-    let found = kv(&format!("http://{tcp}")).await.range(get("a")).await.expect("it is read");
+    let found = kv(&format!("http://{tcp}")).await.range(get("a")).await.expect("range");
     assert_eq!(found.into_inner().count, 1);
     drop(by_path);
 
@@ -58,13 +58,13 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
 
 #[tokio::test]
 async fn members_reach_each_other_at_unix_sockets() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = tempfile::tempdir().expect("create temp dir");
     let url = |number: i32| format!("unix://{}/n{number}.sock", home.path().display());
     let members: Vec<String> = (1..=3).map(|number| format!("n{number}={}", url(number))).collect();
     let start = |number: i32| {
         let ip = loopback();
         let directory = home.path().join(format!("home{number}"));
-        std::fs::create_dir(&directory).expect("a directory");
+        std::fs::create_dir(&directory).expect("create directory");
         let client = format!("http://{ip}:2379");
         let mut command = balsa();
         command
@@ -82,13 +82,13 @@ async fn members_reach_each_other_at_unix_sockets() {
         .await
         .put(put("a", "1"))
         .await
-        .expect("a majority is connected");
+        .expect("put with a quorum");
 }
 
 /// The two flags give the same address by different names: `127.0.0.1` and `localhost`.
 #[tokio::test]
 async fn a_host_name_and_its_address_count_as_the_same_url() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = tempfile::tempdir().expect("create temp dir");
     let start = |directory: &Path, port: u16| {
         let ip = loopback();
         let client = format!("http://{ip}:2379");

@@ -1,4 +1,4 @@
-//! Shared code of the API tests: a node with an API server in this process, and requests.
+//! Shared by the API tests: an in-process node with an API server, and request builders.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// The longest time that a test waits for something.
+/// The timeout for every wait in a test.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request may take.
+/// The request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Waits until the condition is true.
 pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !is_true().await {
-        assert!(began.elapsed() < TIMEOUT, "never: {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 /// A node and its server.
 pub struct TestServer {
-    /// Where it serves clients.
+    /// The client address.
     pub address: SocketAddr,
-    /// Where it serves metrics.
+    /// The metrics address.
     pub metrics: SocketAddr,
-    /// The node's own client.
+    /// The node's in-process client.
     pub client: Client,
     /// The server and the node, which are dropped in this order.
     pub server: Server,
@@ -44,38 +44,38 @@ pub struct TestServer {
 }
 
 impl TestServer {
-    /// A single node that leads.
+    /// A single node that is the leader.
     pub async fn start() -> TestServer {
         TestServer::with(Options::default()).await
     }
 
-    /// A single node that leads, with other options.
+    /// A single leader with custom options.
     pub async fn with(options: Options) -> TestServer {
         let served = TestServer::one_of(1, REQUEST_TIMEOUT, options).await;
-        served.client.ready().await.expect("a single node leads at once");
+        served.client.ready().await.expect("node becomes ready");
         served
     }
 
-    /// One node of a cluster of three. The other two never run, so there is no leader.
+    /// One node of a three-node cluster. The other two never run, so there is no leader.
     pub async fn without_leader() -> TestServer {
         TestServer::without_leader_and(Options::default()).await
     }
 
-    /// As [`TestServer::without_leader`], with other options.
+    /// Like [`TestServer::without_leader`], with custom options.
     pub async fn without_leader_and(options: Options) -> TestServer {
-        // A request shall fail soon.
+        // Make requests fail fast.
         TestServer::one_of(3, Duration::from_secs(1), options).await
     }
 
-    /// One node of a cluster of three, and the other two with their directories.
+    /// One node of a three-node cluster, and the other two with their directories.
     pub async fn with_others() -> (TestServer, Vec<(Node, TempDir)>) {
         let served = TestServer::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
         let mut others = Vec::new();
         for member in [1, 2] {
-            let directory = tempfile::tempdir().expect("a directory");
+            let directory = tempfile::tempdir().expect("create temp dir");
             let builder = Node::builder().data_dir(directory.path()).state_in_memory();
             let node = initial_member_of_three(builder, served.address.ip(), member).start().await;
-            others.push((node.expect("the node starts"), directory));
+            others.push((node.expect("start node"), directory));
         }
         (served, others)
     }
@@ -83,7 +83,7 @@ impl TestServer {
     /// One node of a cluster with this number of members.
     async fn one_of(members: usize, timeout: Duration, options: Options) -> TestServer {
         let ip = loopback();
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let metrics = Arc::new(Metrics::new(options.extensive_metrics));
         let mut builder = Node::builder()
             .data_dir(directory.path())
@@ -97,11 +97,11 @@ impl TestServer {
         if members > 1 {
             builder = initial_member_of_three(builder, ip.into(), 0);
         }
-        let node = builder.start().await.expect("the node starts");
-        let bind = || TcpListener::bind((ip, 0)).expect("the address is this test's alone");
+        let node = builder.start().await.expect("start node");
+        let bind = || TcpListener::bind((ip, 0)).expect("bind to this test's address");
         let (clients, metrics_listener) = (bind(), bind());
         let [address, metrics_address] = [&clients, &metrics_listener]
-            .map(|listener| listener.local_addr().expect("it is bound"));
+            .map(|listener| listener.local_addr().expect("get local address"));
         let listeners = Listeners {
             clients: vec![clients.into()],
             http: vec![],
@@ -109,7 +109,7 @@ impl TestServer {
         };
         let client = node.client();
         let server = Server::start(listeners, client.clone(), metrics, &options);
-        let server = server.expect("the server starts");
+        let server = server.expect("start server");
         TestServer {
             address,
             metrics: metrics_address,
@@ -120,20 +120,20 @@ impl TestServer {
         }
     }
 
-    /// A connection to it.
+    /// A channel to the server.
     pub async fn channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address));
-        endpoint.expect("it is a URL").connect().await.expect("it listens")
+        endpoint.expect("parse URL").connect().await.expect("connect to node")
     }
 
-    /// A client of the service `KV`.
+    /// A client of the `KV` service.
     pub async fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel().await)
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX)
     }
 
-    /// Asks for a page over HTTP/1.1: the head and the body of the answer.
+    /// Sends an HTTP/1.1 request. Returns the response's head and body.
     pub async fn page(&self, path: &str) -> (String, String) {
         send_http(
             self.address,
@@ -148,7 +148,7 @@ impl TestServer {
     }
 }
 
-/// Makes a node one of three members that found a cluster.
+/// Makes a node one of a cluster's three initial members.
 fn initial_member_of_three(mut builder: NodeBuilder, ip: IpAddr, member: usize) -> NodeBuilder {
     let members = [("default", 2380), ("away", 2381), ("gone", 2382)];
     for (name, port) in members {
@@ -164,13 +164,13 @@ pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok::<String, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<String, std::io::Error>(response)
     };
-    let answer = tokio::time::timeout(TIMEOUT, exchange).await.expect("it answers in time");
-    let answer = answer.expect("it answers");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let response = tokio::time::timeout(TIMEOUT, exchange).await.expect("response arrives in time");
+    let response = response.expect("HTTP exchange");
+    let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     (head.to_owned(), body.to_owned())
 }
 
@@ -184,12 +184,12 @@ pub fn get(key: &'static str) -> wire::RangeRequest {
     wire::RangeRequest { key: key.into(), ..Default::default() }
 }
 
-/// A step of a transaction.
+/// An operation of a transaction.
 pub fn op(request: wire::request_op::Request) -> wire::RequestOp {
     wire::RequestOp { request: Some(request) }
 }
 
-/// Checks that the metrics have this line.
+/// Asserts that the metrics contain this line.
 #[track_caller]
 pub fn assert_line(text: &str, line: &str) {
     assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");

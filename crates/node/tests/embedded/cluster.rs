@@ -22,7 +22,7 @@ impl Cluster {
         Cluster::start_with(size, |_, builder| builder).await
     }
 
-    /// Starts nodes; `with` changes the settings of each.
+    /// Starts the nodes; `with` customizes each one's builder.
     pub async fn start_with(
         size: usize,
         with: impl Fn(&str, NodeBuilder) -> NodeBuilder,
@@ -31,7 +31,7 @@ impl Cluster {
         let directory = TempDir::new().unwrap();
         let mut cluster = Cluster { directory, addresses, nodes: BTreeMap::new() };
         for name in cluster.names() {
-            let node = with(&name, cluster.builder(&name)).start().await.expect("the node starts");
+            let node = with(&name, cluster.builder(&name)).start().await.expect("start node");
             cluster.nodes.insert(name, node);
         }
         cluster
@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     async fn restart(&mut self, name: &str) {
-        let node = self.builder(name).start().await.expect("the node starts");
+        let node = self.builder(name).start().await.expect("start node");
         self.nodes.insert(name.to_owned(), node);
     }
 
@@ -78,12 +78,12 @@ impl Cluster {
         found.expect("there is a leader")
     }
 
-    /// Waits until the states of all nodes have the same hash.
+    /// Waits until all nodes have the same state hash.
     pub async fn assert_equal(&self) {
-        until("all have applied the same", async || {
+        until("state hashes match", async || {
             let mut hashes = Vec::new();
             for node in self.nodes.values() {
-                hashes.push(node.client().state_hash().await.expect("the state is read"));
+                hashes.push(node.client().state_hash().await.expect("hash state"));
             }
             hashes.windows(2).all(|pair| pair[0] == pair[1])
         })
@@ -97,10 +97,10 @@ async fn every_node_accepts_writes_and_serves_reads() {
     for (number, node) in cluster.nodes.values().enumerate() {
         let client = node.client();
         let key = format!("from-{number}");
-        client.put(key.clone(), "v").await.expect("the write is done");
+        client.put(key.clone(), "v").await.expect("put");
         for reader in cluster.nodes.values() {
-            let found = reader.client().get(key.clone()).await.expect("the read is answered");
-            assert!(found.is_some(), "a linearizable read shows what was acknowledged");
+            let found = reader.client().get(key.clone()).await.expect("get");
+            assert!(found.is_some(), "a linearizable read sees acknowledged writes");
         }
         // A serializable read on the same node also returns the write.
         let request = RangeRequest::of(KeyRange::single(key));
@@ -121,7 +121,7 @@ async fn a_stopped_leader_is_replaced_and_catches_up_after_a_restart() {
     let client = cluster.nodes[&other].client();
     client.put("before", "v").await.unwrap();
     cluster.stop(&leader).await;
-    client.put("meanwhile", "v").await.expect("two of three are a majority");
+    client.put("meanwhile", "v").await.expect("put with a quorum");
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     cluster.restart(&leader).await;
@@ -167,10 +167,10 @@ async fn without_a_majority_only_serializable_reads_work() {
     assert_eq!(error.to_string(), "etcdserver: request timed out");
     let request = RangeRequest::of(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
-    assert!(read.expect("a serializable read needs no other node").revision <= 2);
+    assert!(read.expect("serializable read without a leader").revision <= 2);
 }
 
-/// Roles came with format version 4. One member pretends to know only version 3.
+/// Roles were introduced in format version 4. One member pretends to support only version 3.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_command_is_used_once_all_members_know_it() {
     let older = |name: &str, builder: NodeBuilder| match name {
@@ -179,23 +179,23 @@ async fn a_new_command_is_used_once_all_members_know_it() {
     };
     let mut cluster = Cluster::start_with(3, older).await;
     let client = cluster.nodes["n1"].client();
-    let versions = || client.format_versions().expect("they are read");
+    let versions = || client.format_versions().expect("read format versions");
     until("the older member is connected", async || versions().cluster == 3).await;
-    client.put("old", "command").await.expect("all know it");
+    client.put("old", "command").await.expect("put in the old format");
     assert_eq!(client.add_role("first").await, Err(Error::NeedsUpgrade { format_version: 4 }));
 
     cluster.stop("n3").await;
     cluster.restart("n3").await;
     until("all are upgraded", async || versions().cluster == FORMAT_VERSION).await;
     assert_eq!(versions().data, 3, "an upgrade writes nothing");
-    client.add_role("first").await.expect("all know it now");
+    client.add_role("first").await.expect("add role after the upgrade");
     assert_eq!(versions().data, 4);
 
     cluster.stop("n2").await;
     until("a stopped member counts as older", async || versions().cluster < FORMAT_VERSION).await;
-    let limited = cluster.builder("n2").max_format_version(3).start().await.expect("it starts");
-    limited.client().ready().await.expect("it serves");
-    let limited_versions = limited.client().format_versions().expect("they are read");
+    let limited = cluster.builder("n2").max_format_version(3).start().await.expect("start node");
+    limited.client().ready().await.expect("node becomes ready");
+    let limited_versions = limited.client().format_versions().expect("read format versions");
     assert_eq!(limited_versions.cluster, 4, "4 is in use");
-    limited.client().add_role("second").await.expect("what is in use stays allowed");
+    limited.client().add_role("second").await.expect("add role in the format already in use");
 }

@@ -1,4 +1,4 @@
-//! Tests that a stopped node leaves no threads, open files or memory in its process.
+//! Tests that a stopped node leaks no threads, file descriptors or memory.
 
 use std::fs;
 use std::io;
@@ -11,15 +11,15 @@ use tempfile::TempDir;
 
 use crate::{free_address, until};
 
-/// This variable is set in the child process that runs only one test.
+/// Set in the child process that runs a single test.
 const SINGLE_TEST: &str = "BALSA_SINGLE_TEST";
-/// How many times a node is started and stopped before the measurement. These runs allocate memory
-/// that a process needs only once.
+/// The number of warm-up runs before the measurement. They trigger the process's one-time
+/// allocations.
 const WARM_UP_RUNS: usize = 4;
 /// How many times a node is started and stopped during the measurement.
 const RUNS: usize = 12;
-/// The number of values that each run writes, and their size in bytes. They stay in the memory
-/// of the log until the node stops.
+/// The number of values that each run writes, and their size in bytes. They stay in the log's cache
+/// until the node stops.
 const VALUES: (u8, usize) = (64, 256 * 1024);
 
 /// The resources that a process uses.
@@ -32,14 +32,15 @@ struct Resources {
 
 impl Resources {
     fn now() -> Resources {
-        let count = |directory| fs::read_dir(directory).expect("there is /proc").count();
-        let status = fs::read_to_string("/proc/self/status").expect("there is /proc");
+        let count = |directory| fs::read_dir(directory).expect("list directory in /proc").count();
+        let status = fs::read_to_string("/proc/self/status").expect("read /proc/self/status");
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = resident.and_then(|rest| rest.trim().strip_suffix(" kB"));
         Resources {
             threads: count("/proc/self/task"),
             descriptors: count("/proc/self/fd"),
-            memory_bytes: kib.and_then(|kib| kib.parse::<usize>().ok()).expect("a size") * 1024,
+            memory_bytes: kib.and_then(|kib| kib.parse::<usize>().ok()).expect("parse memory size")
+                * 1024,
         }
     }
 }
@@ -56,32 +57,32 @@ fn builder(directory: &Path) -> NodeBuilder {
 
 /// Starts a node, writes values and stops it.
 async fn run_node(builder: NodeBuilder) {
-    let node = builder.start().await.expect("the node starts");
+    let node = builder.start().await.expect("start node");
     let client = node.client();
     let (count, bytes) = VALUES;
     for number in 0..count {
-        client.put("k", vec![number; bytes]).await.expect("the write is done");
+        client.put("k", vec![number; bytes]).await.expect("put");
     }
     drop(client);
     assert!(matches!(node.stop().await, Ending::Stopped));
 }
 
 async fn run_node_in_memory() {
-    let directory = TempDir::new().expect("a directory");
+    let directory = TempDir::new().expect("create temp dir");
     run_node(builder(directory.path()).state_in_memory()).await;
 }
 
-/// The open files of this process in a directory.
+/// The files in a directory that this process has open.
 fn open_files(directory: &Path) -> Vec<PathBuf> {
-    let directory = directory.canonicalize().expect("it is there");
-    let descriptors = fs::read_dir("/proc/self/fd").expect("there is /proc");
+    let directory = directory.canonicalize().expect("canonicalize path");
+    let descriptors = fs::read_dir("/proc/self/fd").expect("list directory in /proc");
     let files = descriptors.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
     files.filter(|file| file.starts_with(&directory)).collect()
 }
 
 #[tokio::test]
 async fn a_directory_is_free_as_soon_as_its_node_has_stopped() {
-    let directory = TempDir::new().expect("a directory");
+    let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
         run_node(builder(directory.path())).await;
         assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
@@ -90,7 +91,7 @@ async fn a_directory_is_free_as_soon_as_its_node_has_stopped() {
 
 #[tokio::test]
 async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
-    let directory = TempDir::new().expect("a directory");
+    let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
         let no_transport = Box::new(|_, _, _: &_| Err(io::ErrorKind::AddrInUse.into()));
         let started = Node::builder().data_dir(directory.path()).transport(no_transport).start();
@@ -102,15 +103,14 @@ async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
 #[tokio::test]
 async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() {
     if std::env::var_os(SINGLE_TEST).is_none() {
-        // Other tests in this process use threads and files, too, so this test runs in its own
-        // process.
+        // Other tests also use threads and files, so this one runs in its own process.
         let name = "leaks::a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory";
-        let mut command = Command::new(std::env::current_exe().expect("this runs"));
+        let mut command = Command::new(std::env::current_exe().expect("find the test binary"));
         let command = command.args(["--exact", name, "--nocapture"]).env(SINGLE_TEST, "1");
-        // By default, glibc keeps an unpredictable amount of freed memory. With this setting it
-        // returns each value to the system.
+        // By default, glibc retains an unpredictable amount of freed memory. This setting makes it
+        // return each value to the OS.
         command.env("MALLOC_MMAP_THRESHOLD_", (VALUES.1 / 2).to_string());
-        let ended = command.output().expect("it runs");
+        let ended = command.output().expect("run test in a child process");
         let output = String::from_utf8_lossy(&ended.stdout);
         assert!(ended.status.success() && output.contains("1 passed"), "{output}");
         return;
@@ -130,7 +130,7 @@ async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() 
     let now = Resources::now();
     println!("before {RUNS} runs: {before:?}, after them: {now:?}");
     let (count, bytes) = VALUES;
-    // A leak would keep the values of all runs.
+    // A leak would retain the values of all runs.
     let of_three_runs = 3 * usize::from(count) * bytes;
     assert!(now.memory_bytes < before.memory_bytes + of_three_runs, "{before:?}, then {now:?}");
 }

@@ -11,7 +11,7 @@ mod space;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The longest time that a test waits for something.
+/// The timeout for every wait in a test.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An unused loopback address.
@@ -23,7 +23,7 @@ fn free_address() -> SocketAddr {
 async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !is_true().await {
-        assert!(began.elapsed() < TIMEOUT, "never: {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

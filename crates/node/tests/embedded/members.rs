@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::{free_address, until};
 
-/// The members take a snapshot after this many entries. They are so few that the log is already
-/// purged when a new member joins.
+/// The snapshot threshold, in entries. It is so low that the log is already purged when a new
+/// member joins.
 const SNAPSHOT_ENTRIES: u64 = 50;
 
 fn builder(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
@@ -38,45 +38,47 @@ fn own_id(node: &Node) -> NodeId {
 }
 
 async fn until_equal(one: &Node, two: &Node) {
-    until("both have applied the same", async || {
+    until("state hashes match", async || {
         let [one, two] = [one.client(), two.client()];
-        one.state_hash().await.expect("it is read") == two.state_hash().await.expect("it is read")
+        one.state_hash().await.expect("hash state") == two.state_hash().await.expect("hash state")
     })
     .await;
 }
 
-/// An operator adds a member, but starts it without `join_existing`. If another member answers,
-/// the start fails and says what to do. If none answers, the member starts; it can still join
-/// with `join_existing` later.
+/// An operator adds a member but starts it without `join_existing`. If another member responds,
+/// startup fails with instructions. If none responds, the member starts, and can still join with
+/// `join_existing` later.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster() {
-    let directory = TempDir::new().expect("a temporary directory");
+    let directory = TempDir::new().expect("create temp dir");
     let (first, second) = (free_address(), free_address());
     let initial_member = || builder(&directory, "n1", first);
     let new_member = || builder(&directory, "n2", second).initial_member("n1", [url(first)]);
-    let one = initial_member().start().await.expect("the first one starts");
-    one.client().put("colour", "green").await.expect("the write is done");
+    let one = initial_member().start().await.expect("start first node");
+    one.client().put("colour", "green").await.expect("put");
 
-    let message = |rejected: Option<StartError>| rejected.expect("the cluster runs").to_string();
+    let message = |rejected: Option<StartError>| {
+        rejected.expect("start fails while the cluster is running").to_string()
+    };
     let why = message(new_member().start().await.err());
     assert!(why.contains("is already running") && why.contains("kvctl member add n2"), "{why}");
-    let added = one.client().member_add([url(second)], true).await.expect("it is added").0;
+    let added = one.client().member_add([url(second)], true).await.expect("add member").0;
     let why = message(new_member().start().await.err());
     assert!(why.ends_with(": start this member with --initial-cluster-state existing"), "{why}");
 
     one.stop().await;
-    let two = new_member().start().await.expect("no member answers");
+    let two = new_member().start().await.expect("start while no member responds");
     assert_ne!(own_id(&two), added.id);
     two.stop().await;
-    let one = initial_member().start().await.expect("it starts again");
-    one.client().ready().await.expect("it is the only voter");
-    let two = new_member().join_existing().start().await.expect("it joins");
+    let one = initial_member().start().await.expect("restart node");
+    one.client().ready().await.expect("node becomes ready");
+    let two = new_member().join_existing().start().await.expect("join cluster");
     assert_eq!(own_id(&two), added.id);
     until_equal(&one, &two).await;
 
-    // The next start uses the data of the member.
+    // The next start uses the member's existing data.
     two.stop().await;
-    let two = new_member().join_existing().start().await.expect("it starts again");
+    let two = new_member().join_existing().start().await.expect("restart node");
     assert_eq!(own_id(&two), added.id);
     until_equal(&one, &two).await;
 }
@@ -85,24 +87,24 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
 /// directory of a removed member is cleared, even if another member now has its URL.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_directory_of_a_removed_member_is_cleared() {
-    let home = TempDir::new().expect("a temporary directory");
+    let home = TempDir::new().expect("create temp dir");
     let (first, second) = (free_address(), free_address());
-    let one = builder(&home, "n1", first).start().await.expect("the first one starts");
+    let one = builder(&home, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (removed, _) = client.member_add([url(free_address())], true).await.expect("it is added");
-    client.member_remove(removed.id).await.expect("it is removed");
-    let (added, _) = client.member_add([url(second)], true).await.expect("it is added");
+    let (removed, _) = client.member_add([url(free_address())], true).await.expect("add member");
+    client.member_remove(removed.id).await.expect("remove member");
+    let (added, _) = client.member_add([url(second)], true).await.expect("add member");
 
-    // Member 7 is not known to the running member; it may have been added meanwhile.
+    // The running member does not know member 7, which may have been added in the meantime.
     for (owner, expected) in [(NodeId(7), NodeId(7)), (removed.id, added.id)] {
-        let directory = TempDir::new().expect("a temporary directory");
-        let files = OsFiles::new(directory.path().join("n2/log")).expect("a directory");
+        let directory = TempDir::new().expect("create temp dir");
+        let files = OsFiles::new(directory.path().join("n2/log")).expect("open log directory");
         let cluster = client.header().cluster;
         let config = SegmentsConfig::new(owner, cluster, 1, SnapshotMeta::default());
-        drop(SegmentLog::open(Arc::new(files), config).expect("a log"));
+        drop(SegmentLog::open(Arc::new(files), config).expect("open log"));
         let two =
             builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
-        let two = two.start().await.expect("it starts");
+        let two = two.start().await.expect("start node");
         assert_eq!(own_id(&two), expected);
         two.stop().await;
     }
@@ -110,70 +112,70 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
-    let directory = TempDir::new().expect("a temporary directory");
+    let directory = TempDir::new().expect("create temp dir");
     let (first, second) = (free_address(), free_address());
-    let one = builder(&directory, "n1", first).start().await.expect("the first one starts");
+    let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
     for number in 0..5 * SNAPSHOT_ENTRIES {
-        client.put(format!("key {number}"), "value").await.expect("the write is done");
+        client.put(format!("key {number}"), "value").await.expect("put");
     }
     let new_member =
         || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
 
-    let early = new_member().start().await.err().expect("it was not added");
+    let early = new_member().start().await.err().expect("join fails before the member is added");
     assert!(matches!(early, StartError::Replica(balsa::replica::StartError::Join(_))), "{early}");
     assert!(early.to_string().contains("member count is unequal"), "{early}");
 
-    let (added, members) = client.member_add([url(second)], false).await.expect("it is added");
+    let (added, members) = client.member_add([url(second)], false).await.expect("add member");
     assert_eq!((added.name.as_str(), added.peer_urls.as_slice()), ("", &[url(second)][..]));
     assert_eq!(members.len(), 2);
-    let two = new_member().start().await.expect("it joins");
+    let two = new_member().start().await.expect("join cluster");
     assert_eq!(own_id(&two), added.id);
-    two.client().ready().await.expect("it catches up");
+    two.client().ready().await.expect("new member catches up");
     until_equal(&one, &two).await;
-    until("its name is known", async || {
+    until("the new member's name is published", async || {
         let members = two.client().members(Consistency::Linearizable).await;
-        members.expect("the members are listed").iter().any(|member| member.name == "n2")
+        members.expect("list members").iter().any(|member| member.name == "n2")
     })
     .await;
 
     // A follower rejects requests that only the leader can serve.
     assert_eq!(two.client().move_leader(added.id).await, Err(Error::NotLeader));
     assert_eq!(client.move_leader(NodeId(7)).await, Err(Error::BadTransferee));
-    client.move_leader(added.id).await.expect("the leadership is transferred");
+    client.move_leader(added.id).await.expect("transfer leadership");
     assert_eq!(two.client().status().role, RoleName::Leader);
 
-    let remaining = client.member_remove(own_id(&one)).await.expect("the leader can remove itself");
+    let remaining = client.member_remove(own_id(&one)).await.expect("leader removes itself");
     assert_eq!(remaining.iter().map(|member| member.id).collect::<Vec<_>>(), [added.id]);
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
-    two.client().put("alone", "value").await.expect("the other member works alone");
+    two.client().put("alone", "value").await.expect("write on the remaining member");
     let rejected = two.client().member_remove(added.id).await;
     assert_eq!(rejected, Err(Error::Members(ChangeRejection::LastVoter)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_moves_to_another_address() {
-    let directory = TempDir::new().expect("a temporary directory");
+    let directory = TempDir::new().expect("create temp dir");
     let (first, second, elsewhere) = (free_address(), free_address(), free_address());
-    let one = builder(&directory, "n1", first).start().await.expect("the first one starts");
+    let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (added, _) = client.member_add([url(second)], true).await.expect("it is added");
+    let (added, _) = client.member_add([url(second)], true).await.expect("add member");
     assert!(added.is_learner);
     let new_member =
         |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
-    let two = new_member(second).start().await.expect("it joins");
+    let two = new_member(second).start().await.expect("join cluster");
     until_equal(&one, &two).await;
     two.stop().await;
 
-    let members = client.member_update(added.id, [url(elsewhere)]).await.expect("it is updated");
-    let moved = members.iter().find(|member| member.id == added.id).expect("it is a member");
+    let members = client.member_update(added.id, [url(elsewhere)]).await.expect("update member");
+    let moved = members.iter().find(|member| member.id == added.id).expect("member is listed");
     assert_eq!(moved.peer_urls, [url(elsewhere)]);
-    client.put("meanwhile", "value").await.expect("a learner is not needed");
-    let two = new_member(elsewhere).start().await.expect("it starts where it is now");
+    client.put("meanwhile", "value").await.expect("put while the learner is down");
+    let two = new_member(elsewhere).start().await.expect("start node at its new address");
     assert_eq!(own_id(&two), added.id);
     until_equal(&one, &two).await;
-    until("it is promoted", async || match client.member_promote(added.id).await {
+    until("the learner is promoted", async || match client.member_promote(added.id).await {
         Ok(members) => members.iter().all(|member| !member.is_learner),
         Err(error) => {
             assert_eq!(error, Error::Members(ChangeRejection::LearnerNotReady));
@@ -186,11 +188,12 @@ async fn a_member_moves_to_another_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_cannot_join_if_no_other_member_answers() {
-    let directory = TempDir::new().expect("a temporary directory");
+async fn a_member_cannot_join_if_no_other_member_responds() {
+    let directory = TempDir::new().expect("create temp dir");
     let new_member =
         builder(&directory, "n2", free_address()).initial_member("n1", [url(free_address())]);
-    let error = new_member.join_existing().start().await.err().expect("no member answers");
+    let error =
+        new_member.join_existing().start().await.err().expect("join fails if no member responds");
     let text = error.to_string();
     assert!(text.contains("could not retrieve cluster information"), "{text}");
     assert!(text.contains("connection refused"), "{text}");

@@ -1,4 +1,4 @@
-//! Tests of `Replicated`: a user's own state, replicated to several nodes.
+//! Tests of `Replicated`: user-defined state, replicated across several nodes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use super::{free_address, until};
 
-/// A snapshot is taken after this many entries. They are so few that a node that stops briefly
-/// needs one.
+/// The snapshot threshold, in entries. It is so low that a node needs a snapshot after a brief
+/// outage.
 const SNAPSHOT_ENTRIES: u64 = 20;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ struct Cluster {
 impl Cluster {
     fn of(names: &[&str]) -> Cluster {
         let members = names.iter().map(|name| ((*name).to_owned(), free_address())).collect();
-        Cluster { directory: TempDir::new().expect("a directory"), members }
+        Cluster { directory: TempDir::new().expect("create temp dir"), members }
     }
 
     fn builder(&self, name: &str) -> Builder<Sums> {
@@ -72,17 +72,17 @@ impl Cluster {
     async fn start(&self) -> Vec<SumsNode> {
         let mut nodes = Vec::new();
         for (name, _) in &self.members {
-            nodes.push(self.builder(name).start().await.expect("the node starts"));
+            nodes.push(self.builder(name).start().await.expect("start node"));
         }
         nodes
     }
 
-    /// Starts a member that was dropped a moment ago.
+    /// Restarts a member that was just dropped.
     async fn start_again(&self, name: &str) -> SumsNode {
         loop {
             match self.builder(name).start().await {
                 Ok(node) => return node,
-                // The threads of the dropped node still run.
+                // The dropped node's threads are still running.
                 Err(StartError::Storage(_) | StartError::Listen { .. }) => {
                     tokio::task::yield_now().await;
                 }
@@ -92,13 +92,14 @@ impl Cluster {
     }
 }
 
-/// Adds one. If the outcome is unknown, reads whether it was done, and repeats it if not.
+/// Adds one. If the outcome is unknown, checks with a read whether the write was applied, and
+/// retries if not.
 async fn add_one(node: &SumsNode) {
-    let before = node.read(|sums| sums.commands).await.expect("it is read");
+    let before = node.read(|sums| sums.commands).await.expect("read");
     match node.write(Change::Add(1)).await {
         Ok(_) => {}
         Err(ReplicationError::Unknown(_)) => {
-            until("the write is done, or is done again", async || {
+            until("the write or its retry is applied", async || {
                 node.read(|sums| sums.commands).await.is_ok_and(|commands| commands > before)
                     || node.write(Change::Add(1)).await.is_ok()
             })
@@ -126,13 +127,13 @@ async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
         }
         let base = nodes[0].replica().status().base.index;
         assert_eq!(base > last, missed > 1, "the log begins at {base}, and c had {last}");
-        let total = nodes[0].read(|sums| sums.total).await.expect("it is read");
+        let total = nodes[0].read(|sums| sums.total).await.expect("read");
         let back = cluster.start_again("c").await;
         assert_eq!(back.read(|sums| sums.total).await, Ok(total));
         nodes.push(back);
     }
 
-    // Restart all nodes at the same time. They have only their disks.
+    // Restart all nodes at once, so that they recover from disk alone.
     let total = nodes[0].read(|sums| sums.total).await;
     drop(nodes);
     let mut nodes = Vec::new();
@@ -148,22 +149,24 @@ async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
 async fn members_can_be_added_and_removed() {
     let mut cluster = Cluster::of(&["a"]);
     let address = cluster.members[0].1;
-    let one = cluster.builder("a").listen_peer(address).start().await.expect("it starts");
+    let one = cluster.builder("a").listen_peer(address).start().await.expect("start node");
     for _ in 0..5 * SNAPSHOT_ENTRIES {
-        one.write(Change::Add(1)).await.expect("it is done");
+        one.write(Change::Add(1)).await.expect("write");
     }
     cluster.members.push(("b".to_owned(), free_address()));
-    let added = one.add_member(cluster.members[1].1).await.expect("it is added");
-    let two = cluster.builder("b").join_existing().start().await.expect("it joins");
+    let added = one.add_member(cluster.members[1].1).await.expect("add member");
+    let two = cluster.builder("b").join_existing().start().await.expect("join cluster");
     assert_eq!(two.id(), added);
     assert_eq!(two.read(|sums| sums.total).await, one.read(|sums| sums.total).await);
-    until("it has a name", async || one.members().iter().all(|member| !member.name.is_empty()))
-        .await;
+    until("all members have a name", async || {
+        one.members().iter().all(|member| !member.name.is_empty())
+    })
+    .await;
 
-    two.remove_member(one.id()).await.expect("it is removed");
+    two.remove_member(one.id()).await.expect("remove member");
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
-    two.write(Change::Add(1)).await.expect("the other one goes on");
+    two.write(Change::Add(1)).await.expect("write on the remaining member");
     let rejected = two.remove_member(two.id()).await;
     assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
 }
@@ -172,13 +175,13 @@ async fn members_can_be_added_and_removed() {
 async fn a_stopped_leader_is_replaced_at_once() {
     let cluster = Cluster::of(&["a", "b", "c"]);
     let mut nodes = cluster.start().await;
-    nodes[0].write(Change::Add(1)).await.expect("it is done");
+    nodes[0].write(Change::Add(1)).await.expect("write");
     let leads = |node: &SumsNode| node.leader() == Some(node.id());
     let leader = nodes.iter().position(leads).expect("there is a leader");
     let leader = nodes.remove(leader);
     assert!(matches!(leader.stop().await, Ending::Stopped));
     assert_eq!(nodes[0].write(Change::Add(1)).await, Ok(2));
-    assert_eq!(leader.read_local(|sums| sums.total), Ok(1), "it keeps its state");
+    assert_eq!(leader.read_local(|sums| sums.total), Ok(1), "the stopped node keeps its state");
     let stopped = leader.write(Change::Add(1)).await;
     assert!(matches!(stopped, Err(ReplicationError::NotDone(_))), "{stopped:?}");
 }
@@ -186,9 +189,9 @@ async fn a_stopped_leader_is_replaced_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     let timeout = Duration::from_millis(300);
-    // A single node in memory.
+    // A single in-memory node.
     let node = SumsNode::builder().in_memory().request_timeout(timeout).max_command_bytes(100);
-    let node = node.start().await.expect("it starts");
+    let node = node.start().await.expect("start node");
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
         let rejected = node.write(change).await;
@@ -203,7 +206,7 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));
 
     let cluster = Cluster::of(&["a", "b"]);
-    let node = cluster.builder("a").request_timeout(timeout).start().await.expect("it starts");
+    let node = cluster.builder("a").request_timeout(timeout).start().await.expect("start node");
     let error = node.write(Change::Add(1)).await.expect_err("there is no leader");
     assert_eq!(error.to_string(), "not done: there is no leader; try again later");
 }

@@ -1,4 +1,4 @@
-//! Tests of a cluster of one node.
+//! Tests of a single-node cluster.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::until;
 
 async fn start(directory: &TempDir) -> Node {
     let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
-    builder.start().await.expect("the node starts")
+    builder.start().await.expect("start node")
 }
 
 fn keys(range: KeyRange) -> RangeRequest {
@@ -23,7 +23,7 @@ fn keys(range: KeyRange) -> RangeRequest {
 }
 
 async fn value(client: &Client, key: &'static str) -> Option<String> {
-    let found = client.get(key).await.expect("the read is answered");
+    let found = client.get(key).await.expect("get");
     found.map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
 }
 
@@ -44,13 +44,13 @@ async fn writes_can_be_read_and_survive_a_restart() {
     assert_eq!(value(&client, "a").await, None);
     assert_eq!(value(&client, "b").await.as_deref(), Some("2"));
     assert_eq!(client.status().revision, 4);
-    // This time the node is dropped without a stop.
+    // This time the node is dropped without being stopped.
     drop((node, client));
     let node = loop {
         let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
         match builder.start().await {
             Ok(node) => break node,
-            // The threads of the dropped node still run.
+            // The dropped node's threads are still running.
             Err(StartError::Replica(balsa::replica::StartError::Storage(_))) => {
                 tokio::task::yield_now().await
             }
@@ -60,8 +60,8 @@ async fn writes_can_be_read_and_survive_a_restart() {
     assert_eq!(value(&node.client(), "b").await.as_deref(), Some("2"));
 }
 
-/// A node can switch between the build without RocksDB, with its state in memory, and the full
-/// build. This must also work if the log is already purged.
+/// A node can switch between the full build and the build without RocksDB, which keeps its state in
+/// memory. This must work even after the log has been purged.
 #[tokio::test]
 async fn a_state_moves_between_memory_and_disk() {
     let directory = TempDir::new().unwrap();
@@ -70,18 +70,18 @@ async fn a_state_moves_between_memory_and_disk() {
     for in_memory in [true, false, true, false] {
         let builder = Node::builder().data_dir(directory.path()).raft_limits(limits.clone());
         let builder = if in_memory { builder.state_in_memory() } else { builder };
-        let node = builder.start().await.expect("the node starts");
+        let node = builder.start().await.expect("start node");
         let client = node.client();
         let found = client.range(keys(KeyRange::prefix("k")), Consistency::Linearizable).await;
-        assert_eq!(found.expect("it is read").count, written, "in memory: {in_memory}");
+        assert_eq!(found.expect("range").count, written, "in memory: {in_memory}");
         // Write until the log is purged beyond everything that the previous run wrote.
         let last_of_previous_run = client.replica().status().last.index;
         while client.replica().status().base.index <= last_of_previous_run {
-            client.put(format!("k{written}"), "v").await.expect("it is written");
+            client.put(format!("k{written}"), "v").await.expect("put");
             written += 1;
         }
         // This write comes after the purge, so the purge is durable, too.
-        client.put("last", "v").await.expect("it is written");
+        client.put("last", "v").await.expect("put");
         drop(client);
         assert!(matches!(node.stop().await, Ending::Stopped));
     }
@@ -112,7 +112,7 @@ async fn default_ids_are_those_of_etcd() {
     let directory = TempDir::new().unwrap();
     let node = start(&directory).await;
     let header = node.client().status().header;
-    // etcd computes these ids if it is started without flags.
+    // etcd computes these ids when started without flags.
     let ids_of_etcd = (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32);
     assert_eq!((header.member.0, header.cluster), ids_of_etcd);
 }
@@ -158,7 +158,7 @@ async fn a_member_publishes_its_name_and_urls() {
         members[0].client_urls == ["http://127.0.0.1:1"]
     })
     .await;
-    assert_eq!(client.revision(), 1, "attributes raise no revision");
+    assert_eq!(client.revision(), 1, "attributes do not bump the revision");
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn old_revisions_are_compacted_automatically() {
     let directory = TempDir::new().unwrap();
     let kept = AutoCompaction::Periodic(Duration::from_millis(200));
     let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
-    let node = builder.auto_compaction(Some(kept)).start().await.expect("the node starts");
+    let node = builder.auto_compaction(Some(kept)).start().await.expect("start node");
     let client = node.client();
     let first = client.put("a", "1").await.unwrap().revision;
     let last = client.put("a", "2").await.unwrap().revision;
@@ -212,10 +212,10 @@ async fn old_revisions_are_compacted_automatically() {
 
 #[tokio::test]
 async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> Result<(), Error> {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let settings = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
     let node = Node::builder().data_dir(directory.path()).auth(settings).start().await;
-    let node = node.expect("it starts");
+    let node = node.expect("start node");
     let client = node.client();
     for name in ["root", "jobs"] {
         client.add_user(name, Some("pw")).await?;
@@ -242,24 +242,24 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
 
 #[tokio::test]
 async fn a_backup_is_restored_with_the_state_in_memory() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create temp dir");
     let builder = |name| Node::builder().data_dir(directory.path().join(name)).state_in_memory();
-    let node = builder("old").start().await.expect("it starts");
-    node.client().put("colour", "green").await.expect("it is written");
+    let node = builder("old").start().await.expect("start node");
+    node.client().put("colour", "green").await.expect("put");
     let expected = node.client().get("colour").await;
-    let (mut backup, mut bytes) = (node.client().backup().await.expect("it begins"), Vec::new());
-    while let Some(chunk) = backup.next().await.expect("it is complete") {
+    let (mut backup, mut bytes) = (node.client().backup().await.expect("start backup"), Vec::new());
+    while let Some(chunk) = backup.next().await.expect("read backup chunk") {
         bytes.extend(chunk);
     }
     node.stop().await;
     let file = directory.path().join("backup.db");
-    std::fs::write(&file, bytes).expect("a file");
+    std::fs::write(&file, bytes).expect("write file");
 
     let restored = builder("new").restore(&balsa::RestoreSource::File(file), 0);
-    assert_eq!(restored.expect("it is restored").keys, 1);
-    // Only the first start finds the mark of the restore.
+    assert_eq!(restored.expect("restore backup").keys, 1);
+    // Only the first start finds the restore marker.
     for _ in 0..2 {
-        let node = builder("new").start().await.expect("it starts");
+        let node = builder("new").start().await.expect("start node");
         assert_eq!(node.client().get("colour").await, expected);
         node.stop().await;
     }

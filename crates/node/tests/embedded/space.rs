@@ -17,11 +17,11 @@ use super::until;
 
 /// The free space that a node must keep in these tests, in bytes.
 const RESERVE: u64 = 64 << 10;
-/// So little free space that the node activates its alarm.
+/// Little enough free space to activate the alarm.
 const SHORT: u64 = RESERVE - 1;
-/// Too little free space to end an alarm, but enough not to start one.
+/// Free space between the two thresholds: it neither activates nor deactivates the alarm.
 const BETWEEN: u64 = 2 * RESERVE - 1;
-/// So much free space that the node deactivates its alarm.
+/// Enough free space to deactivate the alarm.
 const ENOUGH: u64 = 4 * RESERVE;
 
 /// A simulated disk whose free space is set by the test.
@@ -56,10 +56,10 @@ fn own_alarm(client: &Client) -> Alarm {
 }
 
 async fn alarms(client: &Client) -> Vec<Alarm> {
-    client.alarms(Consistency::Linearizable).await.expect("the alarms are listed")
+    client.alarms(Consistency::Linearizable).await.expect("list alarms")
 }
 
-/// Waits until puts are rejected because of too little space.
+/// Waits until puts are rejected for lack of space.
 async fn until_rejected(client: &Client) {
     until("puts are rejected", async || match client.put("probe", "").await {
         Ok(_) => false,
@@ -91,8 +91,8 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     let ballast = directory.path().join("data/ballast");
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
-    client.put("a", "1").await.expect("there is room");
-    until("the ballast is made", async || ballast.exists()).await;
+    client.put("a", "1").await.expect("put with enough space");
+    until("the ballast is created", async || ballast.exists()).await;
     assert_eq!(ballast.metadata().unwrap().len(), RESERVE / 2);
 
     disk.set(SHORT);
@@ -105,16 +105,16 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     let last = client.replica().status().last;
     assert!(client.put("b", "2").await.is_err());
     assert_eq!(client.replica().status().last, last, "a rejected put is not in the log");
-    assert!(client.get("a").await.expect("reads go on").is_some());
-    assert!(client.delete("a").await.expect("deletions go on"));
-    client.compact(client.revision(), true).await.expect("compactions go on");
+    assert!(client.get("a").await.expect("read under an alarm").is_some());
+    assert!(client.delete("a").await.expect("delete under an alarm"));
+    client.compact(client.revision(), true).await.expect("compact under an alarm");
     assert!(ballast.exists(), "there is room for the node itself");
 
     // Almost no space is left, so the node deletes its ballast file.
     disk.set(RESERVE / 4 - 1);
     until("the ballast is deleted", async || !ballast.exists()).await;
 
-    // A little more free space does not end the alarm.
+    // Slightly more free space does not deactivate the alarm.
     disk.set(BETWEEN);
     until_noticed(&client, BETWEEN).await;
     until_rejected(&client).await;
@@ -125,11 +125,11 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     assert_eq!(alarms(&client).await, []);
     until("the ballast is back", async || ballast.exists()).await;
 
-    // With the same free space, puts are still accepted: the limit for a new alarm is lower
-    // than the limit for its end.
+    // With the same free space, puts are still accepted: the alarm's activation threshold is below
+    // its deactivation threshold.
     disk.set(BETWEEN);
     until_noticed(&client, BETWEEN).await;
-    client.put("c", "3").await.expect("it is not short again");
+    client.put("c", "3").await.expect("put above the activation threshold");
     node.stop().await;
 }
 
@@ -150,12 +150,12 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
     assert_eq!(
         alarms(&client).await,
         [own_alarm(&client)],
-        "it stays active below the upper limit"
+        "the alarm stays active below the upper threshold"
     );
     until_rejected(&client).await;
 
     // An operator can deactivate the alarm, because the free space is above the lower limit.
-    assert!(client.clear_alarm(own_alarm(&client)).await.expect("it is cleared"));
+    assert!(client.clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
     until_accepted(&client).await;
     disk.set(SHORT);
     until_rejected(&client).await;
@@ -171,21 +171,21 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.ready().await.unwrap();
-    client.raise_alarm(own_alarm(&client)).await.expect("it is raised");
+    client.raise_alarm(own_alarm(&client)).await.expect("raise alarm");
     disk.set(ENOUGH + 1);
     until_noticed(&client, ENOUGH + 1).await;
     assert_eq!(client.put("a", "1").await, Err(Error::Request(KvError::NoSpace)));
-    assert!(client.clear_alarm(own_alarm(&client)).await.expect("it is cleared"));
-    assert!(!client.clear_alarm(own_alarm(&client)).await.expect("it is gone already"));
+    assert!(client.clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
+    assert!(!client.clear_alarm(own_alarm(&client)).await.expect("deactivate an inactive alarm"));
     client.put("a", "1").await.expect("puts are accepted");
 
     let corrupt = Alarm { kind: AlarmKind::CORRUPT, member: NodeId(3) };
-    client.raise_alarm(corrupt).await.expect("it is raised");
+    client.raise_alarm(corrupt).await.expect("raise alarm");
     let rejected = client.delete("a").await;
     assert_eq!(rejected, Err(Error::Request(KvError::Corrupt)));
-    assert!(client.get("a").await.expect("reads go on").is_some());
-    assert!(client.clear_alarm(corrupt).await.expect("it is cleared"));
-    assert!(client.delete("a").await.expect("writes go on"));
+    assert!(client.get("a").await.expect("read under an alarm").is_some());
+    assert!(client.clear_alarm(corrupt).await.expect("clear alarm"));
+    assert!(client.delete("a").await.expect("delete after the alarm is cleared"));
     node.stop().await;
 }
 
@@ -203,23 +203,23 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
             Ok(_) => keys += 1,
             Err(error) => break error,
         }
-        assert!(keys < 64, "the quota was passed");
+        assert!(keys < 64, "the quota was exceeded");
     };
     assert_eq!(rejected, Error::Request(KvError::NoSpace));
     assert!(keys > 8, "{keys} keys are a small part of the quota");
     until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
     assert_eq!(client.status().quota_bytes, quota);
     for key in 0..keys {
-        assert!(client.delete(format!("k{key:03}")).await.expect("deletions go on"));
+        assert!(client.delete(format!("k{key:03}")).await.expect("delete under an alarm"));
     }
-    client.compact(client.revision(), true).await.expect("compactions go on");
+    client.compact(client.revision(), true).await.expect("compact under an alarm");
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
     node.stop().await;
 }
 
-/// A put with `ignore_value` is small in the log, but it writes a large value again. This value
-/// must count against the quota, also in a transaction.
+/// A put with `ignore_value` is small in the log but rewrites a large value. The value must count
+/// against the quota, even inside a transaction.
 #[tokio::test]
 async fn values_that_are_written_again_count_against_the_quota() {
     let directory = TempDir::new().unwrap();
@@ -228,7 +228,7 @@ async fn values_that_are_written_again_count_against_the_quota() {
     let node = builder(&directory, &disk).quota_bytes(Some(1 << 20)).start().await.unwrap();
     let client = node.client();
     until_noticed(&client, free).await;
-    client.put("k", vec![7; 600 << 10]).await.expect("there is room for it once");
+    client.put("k", vec![7; 600 << 10]).await.expect("first put fits the quota");
     let revision = client.revision();
     let rewrite = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
     let step = vec![RequestOp::Put(rewrite.clone())];
@@ -236,7 +236,7 @@ async fn values_that_are_written_again_count_against_the_quota() {
     let rejected = client.txn(txn, Consistency::Linearizable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.put_with(rewrite).await, Err(Error::Request(KvError::NoSpace)));
-    assert_eq!(client.revision(), revision, "nothing was done");
+    assert_eq!(client.revision(), revision, "nothing was written");
     node.stop().await;
 }
 
@@ -251,11 +251,11 @@ async fn a_full_disk_of_one_member_stops_all_puts() {
     })
     .await;
     let clients: Vec<Client> = cluster.nodes.values().map(Node::client).collect();
-    clients[1].put("a", "1").await.expect("there is room");
+    clients[1].put("a", "1").await.expect("put with enough space");
     disk.set(SHORT);
     for client in &clients {
         until_rejected(client).await;
-        assert!(client.get("a").await.expect("reads go on").is_some());
+        assert!(client.get("a").await.expect("read under an alarm").is_some());
         // The member with the full disk rejects puts before its alarm is replicated.
         until("the alarm is raised", async || alarms(client).await == [own_alarm(&clients[0])])
             .await;

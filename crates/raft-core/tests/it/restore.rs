@@ -103,7 +103,7 @@ fn a_snapshot_ahead_of_the_state_is_accepted() {
     let mut effects = Effects::new();
     raft.step(Time(1), Event::SnapshotTaken(older), &mut effects);
     let is_purge = |effect: &Effect| matches!(effect, Effect::Persist(write) if matches!(write.op, WriteOp::Purge(_)));
-    assert!(!effects.iter().any(is_purge), "it purges: {effects:?}");
+    assert!(!effects.iter().any(is_purge), "unexpected purge: {effects:?}");
     assert_eq!(raft.status().snapshot, Index(4));
 }
 

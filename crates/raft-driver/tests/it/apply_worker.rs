@@ -14,7 +14,7 @@ use crate::support::disks::Disks;
 use crate::support::entry;
 
 const NODE: NodeId = NodeId(1);
-/// Identifies the current run of the node's process.
+/// The node's current incarnation.
 const INCARNATION: Incarnation = Incarnation(7);
 
 struct Fixture {
@@ -57,12 +57,12 @@ fn waiter(ticket: u64) -> Waiter {
     Waiter { ticket: Ticket(ticket), call: CallId(ticket) }
 }
 
-/// A client waits until the entry of its write, which has this position, is applied.
+/// Registers a client that waits for its write at this position to be applied.
 fn await_position(ticket: u64, term: u64, index: u64) -> ApplyItem {
     ApplyItem::AwaitPosition { position: Position::new(term, index), waiter: waiter(ticket) }
 }
 
-/// A client waits until this index is applied, and then reads.
+/// Registers a read that waits for this index to be applied.
 fn await_read(ticket: u64, index: u64) -> ApplyItem {
     ApplyItem::AwaitRead { index: Index(index), waiter: waiter(ticket) }
 }
@@ -72,7 +72,7 @@ fn written(term: u64, index: u64, text: &str) -> Result<Done<Reply>, RequestErro
     Ok(Done::Written { position: Position::new(term, index), reply })
 }
 
-/// The response if another entry has replaced that of the write.
+/// The response when another entry has replaced the write's entry.
 const REPLACED: Result<Done<Reply>, RequestError> = Err(RequestError::NotDone(NotDone::Replaced));
 
 #[test]
@@ -204,8 +204,8 @@ fn a_stop_fails_all_waiting_clients() {
     assert_eq!(results, [unknown, Err(RequestError::NotDone(NotDone::Stopping))]);
 }
 
-/// A flush makes the applied state durable. Here the request to flush arrives before two entries.
-/// The worker then reports how far the log may be purged.
+/// A flush makes the applied state durable. Here the flush request arrives before two entries. The
+/// worker then reports how far the log may be purged.
 #[test]
 fn a_flush_includes_the_entries_that_wait_with_it() {
     let mut fixture = Fixture::new();
@@ -259,7 +259,7 @@ fn an_idle_worker_does_the_background_work_of_the_state_machine() {
         fixture.worker.idle().expect("do idle work");
         assert_eq!(fixture.worker.machine().upkeep, left);
     }
-    assert!(!fixture.worker.has_idle_work(&none), "all is done");
+    assert!(!fixture.worker.has_idle_work(&none), "all background work is done");
     fixture.worker.run(&mut waiting, &mut Output::new()).expect("run worker");
     assert!(fixture.worker.has_idle_work(&none), "new entries may need background work");
 }

@@ -10,7 +10,7 @@ use testkit::journal;
 
 use crate::support::cluster::{ADMITTED_REQUESTS, Cluster};
 
-/// Limits with which snapshots and purges happen after a few entries.
+/// Limits that trigger snapshots and purges after a few entries.
 fn short_logs() -> Limits {
     Limits {
         snapshot_entries: 10,
@@ -75,7 +75,7 @@ fn a_leader_with_an_unreadable_snapshot_transfers_its_leadership() {
         cluster.nodes[&leader].disks.damage_snapshots();
         cluster.start(behind);
         converge(&mut cluster);
-        assert_eq!(cluster.nodes[&behind].installs, 1, "it installed a snapshot");
+        assert_eq!(cluster.nodes[&behind].installs, 1, "the follower installed a snapshot");
         assert_ne!(cluster.leader(), leader, "the old leader could not send one");
     }
 }
@@ -110,8 +110,7 @@ fn requests_beyond_the_limit_are_rejected_and_all_others_complete() {
     assert_eq!(cluster.driver(leader).pending_calls(), 0, "no request is pending");
 }
 
-/// A storage id identifies the data directory of a member. In these tests it is equal to the id of
-/// the node.
+/// A storage id identifies a member's data directory. In these tests it equals the node id.
 #[test]
 fn storage_ids_are_recorded_when_members_first_connect() {
     let mut cluster = Cluster::new(3, 4, Limits::default());
@@ -124,7 +123,11 @@ fn storage_ids_are_recorded_when_members_first_connect() {
     });
     let index = cluster.driver(leader).status().membership_index;
     cluster.run_for(Duration::from_secs(5));
-    assert_eq!(cluster.driver(leader).status().membership_index, index, "and once only");
+    assert_eq!(
+        cluster.driver(leader).status().membership_index,
+        index,
+        "storage ids are recorded only once"
+    );
 }
 
 #[test]
@@ -205,7 +208,7 @@ fn leadership_is_transferred_on_request() {
     cluster.run_for(Duration::from_secs(3));
     let call = cluster.ask(leader, RequestBody::TransferLeadership(None));
     let Ok(Done::Transferred(next)) = cluster.response(leader, call) else {
-        panic!("the transfer succeeds");
+        panic!("expected a successful transfer");
     };
     assert_eq!(cluster.leader(), next);
     assert_ne!(next, leader);
@@ -220,7 +223,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let change = Change::Steps { steps: vec![Step::Demote(demoted)], leave: Leave::Auto };
     let call = cluster.ask(leader, RequestBody::ChangeMembership(change.clone()));
     let Ok(Done::Changed(position)) = cluster.response(leader, call) else {
-        panic!("the change succeeds");
+        panic!("expected a successful change");
     };
     let applied = cluster.driver(leader).machine().applied();
     assert!(applied.membership.is_learner(demoted) && applied.position >= position);
@@ -263,7 +266,7 @@ fn old_entries_are_served_while_a_snapshot_is_written() {
         assert!(cluster.response(leader, call).is_ok());
     }
     let now = cluster.now;
-    assert!(cluster.driver(leader).has_work(Worker::Snapshot, now), "one is being written");
+    assert!(cluster.driver(leader).has_work(Worker::Snapshot, now), "a snapshot is being written");
     cluster.start(stopped);
     cluster.run_until(|cluster| cluster.texts(stopped).len() == 30);
     assert_eq!(cluster.nodes[&stopped].installs, 0);
@@ -287,8 +290,8 @@ fn a_node_that_missed_purged_entries_gets_a_snapshot() {
     assert!(cluster.response(stopped, call).is_ok());
 }
 
-/// A cluster in which a member installs a snapshot: its log already begins with the snapshot,
-/// its state is still the old one. The installation lasts until `hanging_workers` is cleared.
+/// A cluster in which a member is installing a snapshot: its log already begins with the snapshot,
+/// but its state is still the old one. The installation lasts until `hanging_workers` is cleared.
 /// Returns the cluster, the leader and that member.
 fn cluster_with_installing_member(seed: u64) -> (Cluster, NodeId, NodeId) {
     let mut cluster = Cluster::new(3, seed, short_logs());
@@ -308,8 +311,8 @@ fn cluster_with_installing_member(seed: u64) -> (Cluster, NodeId, NodeId) {
     (cluster, leader, stopped)
 }
 
-/// Replacing the state of a member takes half a minute here. Its vote and its log must count
-/// for the quorum during that time.
+/// Replacing a member's state takes half a minute here. Its vote and its log must count toward the
+/// quorum in the meantime.
 #[test]
 fn a_member_that_installs_a_snapshot_votes_and_stores_entries() {
     for seed in 40..50 {
@@ -320,7 +323,7 @@ fn a_member_that_installs_a_snapshot_votes_and_stores_entries() {
         let call = cluster.write(next, "meanwhile");
         assert!(cluster.response(next, call).is_ok(), "seed {seed}: the two are a quorum");
         let took = cluster.now.since(died);
-        assert!(took < Duration::from_secs(1), "seed {seed}: it took {took:?}");
+        assert!(took < Duration::from_secs(1), "seed {seed}: failover took {took:?}");
         cluster.run_for(Duration::from_secs(30));
         assert_eq!(cluster.leader(), next, "seed {seed}: the node that can apply entries leads");
         assert_eq!(cluster.nodes[&installing].installs, 0);
@@ -333,8 +336,8 @@ fn a_member_that_installs_a_snapshot_votes_and_stores_entries() {
     }
 }
 
-/// Two of three members have stored a write, and one of these two still installs a snapshot.
-/// Then both crash.
+/// Two of three members have stored a write, one of them while still installing a snapshot. Then
+/// both crash.
 #[test]
 fn entries_stored_during_an_installation_survive_a_power_loss() {
     for seed in 50..60 {
@@ -348,7 +351,7 @@ fn entries_stored_during_an_installation_survive_a_power_loss() {
         cluster.hanging_workers.clear();
         cluster.start(installing);
         cluster.start(leader);
-        assert_eq!(cluster.leader(), installing, "seed {seed}: only it has all entries");
+        assert_eq!(cluster.leader(), installing, "seed {seed}: only this node has all entries");
         cluster.run_until(|cluster| cluster.texts(installing).len() == 41);
         assert_eq!(cluster.texts(installing)[40].1, "meanwhile", "seed {seed}");
         cluster.start(next);
@@ -371,7 +374,7 @@ fn acknowledged_writes_survive_power_losses_between_any_two_steps() {
                     (id, cluster.write(id, &text), text)
                 })
                 .collect();
-            // Each seed and round crashes after another number of steps.
+            // Each seed and round crashes after a different number of steps.
             for _ in 0..40 + seed % 10 * 5 + round * 7 {
                 cluster.step();
             }

@@ -13,13 +13,13 @@ use raft_driver::request::{CallId, RequestError};
 
 use crate::support::cluster::Cluster;
 
-/// The number of seeds. Each gives another order of the workers.
+/// The number of seeds. Each schedules the workers in a different order.
 const ORDERS: u64 = 10;
 
 /// An upper bound for the steps of a write.
 const MAX_STEPS: usize = 1000;
 
-/// How many times a client sends the write.
+/// The maximum number of attempts per write.
 const MAX_CALLS: usize = 20;
 
 const TEXT: &str = "forwarded";
@@ -46,7 +46,7 @@ const CRASHES: [Crash; 4] = [
 enum Retry {
     /// Only after "not done" errors.
     WhereSafe,
-    /// Also when the leader crashes, although the write may have been done.
+    /// Also when the leader crashes, although the write may have been applied.
     AtCrash,
 }
 

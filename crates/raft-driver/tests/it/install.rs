@@ -1,5 +1,4 @@
-//! Tests of the installation of a received snapshot, with a power loss between any two runs of the
-//! workers.
+//! Tests of installing a received snapshot, with a power loss between any two worker runs.
 
 use raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
@@ -98,8 +97,8 @@ impl Workers {
         }
     }
 
-    /// Runs a random worker that has work. Returns whether there was one. When the log begins
-    /// with the snapshot, it requests the replacement of the state, as the core does.
+    /// Runs a random worker that has work, and returns whether there was one. Once the log begins
+    /// with the snapshot, requests that the state be replaced, as the core does.
     fn run_worker(&mut self, random: &mut Random) -> Result<bool, Fatal> {
         let Inboxes { log, apply, fetch, .. } = &mut self.inboxes;
         let ready = [
@@ -148,7 +147,7 @@ impl Workers {
 struct Acknowledged {
     /// The log begins with the snapshot.
     new_log: bool,
-    /// The vote and the entry that came after that.
+    /// The vote and the entry that follow the installation.
     later_writes: bool,
 }
 
@@ -212,7 +211,7 @@ fn a_crash_after_any_worker_run_leaves_the_old_data_or_the_new() {
     assert!(with_old_state >= 30, "crashes before the state was replaced: {with_old_state}");
 }
 
-/// The same if the state is kept in memory and a crash deletes it.
+/// The same, with an in-memory state that a crash wipes.
 #[test]
 fn a_crash_that_deletes_the_state_leaves_the_old_data_or_the_new() {
     (0..30).for_each(|seed| _ = crash_after_each_run(seed, true));
@@ -247,8 +246,8 @@ fn crash_after_each_run(seed: u64, loses_state: bool) -> u64 {
     with_old_state
 }
 
-/// Repeats an installation and lets a disk fail at its first operation, then at its second, and
-/// so on. Returns how many times the next start had to reset the log.
+/// Repeats an installation, failing a disk at its first operation, then at its second, and so on.
+/// Returns how many times the next start had to reset the log.
 fn fail_at_each_operation(fail: impl Fn(&Disks, u64)) -> u64 {
     let mut resets = 0;
     for operation in 1..200 {
@@ -273,7 +272,7 @@ fn fail_at_each_operation(fail: impl Fn(&Disks, u64)) -> u64 {
             return resets;
         }
     }
-    panic!("an installation takes fewer operations than that");
+    panic!("the installation never completed");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests of the log worker: groups of writes, installations of snapshots, purges and errors. The
-//! writes of a group share one sync.
+//! Tests of the log worker: group commit, snapshot installation, purges and errors. The writes in a
+//! group share one fsync.
 
 use bytes::Bytes;
 use raft_core::{
@@ -16,7 +16,7 @@ use crate::support::entry;
 
 const SENDER: NodeId = NodeId(2);
 const ID: TransferId = TransferId { incarnation: Incarnation(5), counter: 1 };
-/// The size of the log above which the state is flushed: the size of two entries.
+/// The log size that triggers a flush of the state: two entries.
 const MAX_UNFLUSHED_BYTES: u64 = 66;
 
 fn bootstrap() -> SnapshotMeta {
@@ -32,7 +32,7 @@ fn worker(disks: &Disks) -> LogWorker {
     LogWorker::new(log, snapshots, PurgeBound::default(), MAX_UNFLUSHED_BYTES)
 }
 
-/// An inbox with these writes, which are numbered from `first` on.
+/// An inbox with these writes, numbered from `first`.
 fn inbox(first: u64, ops: Vec<WriteOp>) -> LogInbox {
     let writes = (first..).zip(ops).map(|(seq, op)| Write { seq: WriteSeq(seq), op });
     LogInbox { writes: writes.collect(), ..LogInbox::default() }
@@ -135,7 +135,7 @@ fn an_installation_is_a_separate_group() {
     assert_eq!(*disks.groups.lock().expect("lock mutex"), [2, 1, 1]);
 }
 
-/// The log may be purged up to the lower one of the two indexes in a `PurgeBound`.
+/// The log may be purged up to the lower of the two indexes in a `PurgeBound`.
 #[test]
 fn a_purge_deletes_entries_covered_by_the_state_and_a_snapshot() {
     let disks = Disks::new(1, bootstrap());
@@ -171,7 +171,7 @@ fn after_an_error_nothing_is_written_or_acknowledged() {
     assert!(out.completions.is_empty());
     let mut later = inbox(3, vec![append(1, 3)]);
     assert!(!worker.has_work(&later));
-    worker.run(&mut later, &mut out).expect("nothing is tried again");
+    worker.run(&mut later, &mut out).expect("a failed worker does not retry");
     assert!(out.completions.is_empty());
 }
 
@@ -192,7 +192,7 @@ fn the_state_is_flushed_when_the_log_exceeds_its_limit() {
     assert_eq!(worker.size_bytes(), MAX_UNFLUSHED_BYTES);
     run_worker(&mut worker, &mut out, 3);
     assert_eq!(out.apply, [ApplyItem::Flush]);
-    // The next flush is requested only after as many bytes again.
+    // The next flush is requested only after the same number of bytes again.
     run_worker(&mut worker, &mut out, 4);
     assert_eq!(out.apply, [ApplyItem::Flush]);
     let bound = PurgeBound { durable: Index(3), ..PurgeBound::default() };

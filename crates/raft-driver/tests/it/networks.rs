@@ -1,5 +1,5 @@
-//! Tests of clusters in which a link, a disk or a state machine fails for a while. A leader
-//! that reaches a majority, and can write and apply, must stay the leader in the same term.
+//! Tests of clusters in which a link, a disk or a state machine fails temporarily. A leader that
+//! reaches a quorum and can write and apply must keep its leadership and term.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::support::cluster::Cluster;
 /// How many seconds a fault lasts.
 const SECONDS: usize = 60;
 
-/// The longest time until another node leads, if the leader's disk hangs.
+/// The deadline for failover when the leader's disk hangs.
 const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
-/// The longest time until another node leads, if the leader's state machine hangs.
+/// The deadline for failover when the leader's state machine hangs.
 const MAX_WITH_HUNG_STATE_MACHINE: Duration = Duration::from_secs(11);
 
-/// The longest time for which a flapping link is up or down, in milliseconds.
+/// The longest time that a flapping link stays up or down, in milliseconds.
 const FLAP_MS: u64 = 1_500;
 
 /// A cluster some seconds after its first election. Returns it with its leader and the
@@ -121,7 +121,7 @@ fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Rang
         let next = others.into_iter().find(|id| cluster.driver(*id).status().leader == Some(*id));
         write(&mut cluster, next.expect("one of them leads"), "meanwhile");
         cluster.hanging_workers.clear();
-        // This write may be done or not.
+        // This write may or may not have been applied.
         let _ = cluster.response(leader, hanging);
         cluster.run_for(Duration::from_secs(5));
         let texts = [1, 2, 3].map(|id| cluster.texts(NodeId(id)));

@@ -1,5 +1,4 @@
-//! Tests of `force_new_cluster`: after the loss of the majority, one member becomes a cluster
-//! of one.
+//! Tests of `force_new_cluster`: after quorum is lost, one member becomes a single-node cluster.
 
 use raft_core::{
     Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
@@ -39,7 +38,7 @@ fn open(disks: &Disks, force_new_cluster: bool) -> Result<Driver<Journal>, OpenE
 #[test]
 fn the_member_leads_and_keeps_all_entries_of_its_log() {
     let mut disks = survivor();
-    // The node crashes directly after the first start, and then starts without the setting.
+    // The node crashes right after the first start, then restarts without the setting.
     for force in [true, false] {
         let mut driver = open(&disks, force).expect("open driver");
         assert_eq!(driver.status().last, Position::new(3, 8), "one entry was appended");

@@ -1,4 +1,4 @@
-//! Tests of the Raft worker: frames from peers, requests of clients, and stops.
+//! Tests of the Raft worker: peer frames, client requests and shutdown.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use testkit::journal::{Reply, command};
 
 const NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
-/// Identifies the current run of the node's process.
+/// The node's current incarnation.
 const INCARNATION: Incarnation = Incarnation(7);
 
 /// The Raft worker of node 1 of three. It has received no messages yet.
@@ -72,7 +72,7 @@ fn elected() -> (RaftWorker, Time) {
     (worker, now)
 }
 
-/// As [`elected`]. The first entry of the term is also committed, but not yet applied.
+/// Like [`elected`], with the term's first entry committed but not yet applied.
 fn leader() -> (RaftWorker, Time) {
     let (mut worker, now) = elected();
     receive_at(&mut worker, now, message(PEER, Body::AppendAccepted { matched: Index(1) }));
@@ -199,8 +199,8 @@ fn a_read_waits_until_its_index_is_applied() {
     assert_eq!(results(read(&mut worker, 2)), [Ok(Done::Readable(Index(1)))]);
 }
 
-/// A read begins a heartbeat round, which confirms that the leader still leads. The regular
-/// heartbeats begin no round.
+/// A read starts a heartbeat round, which confirms leadership. Periodic heartbeats do not start a
+/// round.
 #[test]
 fn a_round_is_reported_once_and_not_with_each_heartbeat() {
     let (mut worker, now) = leader();
@@ -271,7 +271,7 @@ fn a_leader_puts_the_id_of_a_forwarded_write_into_its_entry() {
     let write = RequestBody::Write { format: 1, payload: command("b") };
     let own = submit(&mut worker, now, Time::NEVER, write);
     for (out, request) in [(forwarded, Some(request)), (own, None)] {
-        let WriteOp::Append(entries) = &out.writes[0].op else { panic!("an entry is appended") };
+        let WriteOp::Append(entries) = &out.writes[0].op else { panic!("expected an append") };
         assert_eq!(entries[0].request, request);
     }
 }
@@ -288,7 +288,7 @@ fn a_request_after_its_deadline_or_the_stop_is_not_done() {
     assert_eq!(responses, [Err(RequestError::NotDone(NotDone::Stopping))]);
 }
 
-/// The message `TimeoutNow` may still arrive at the new leader.
+/// The `TimeoutNow` message may still reach the target.
 #[test]
 fn a_leadership_transfer_that_times_out_is_unknown() {
     let (mut worker, now) = leader();

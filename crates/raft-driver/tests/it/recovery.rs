@@ -113,8 +113,8 @@ fn the_state_may_be_behind_the_log() {
     start(&disks).expect("start driver");
 }
 
-/// The state may be any number of entries behind. The node must not read all of them into memory
-/// at the same time.
+/// The state may be any number of entries behind. The node must not load them all into memory at
+/// once.
 #[test]
 fn entries_are_read_from_the_log_only_as_fast_as_they_are_applied() {
     let disks = disks(&[LogWrite::Append(entries(1, 1000))], &entries(1, 20));
@@ -159,7 +159,7 @@ fn a_log_that_begins_too_late_is_rejected() {
     assert!(matches!(&error, OpenError::Restore(found) if *found == expected), "{error}");
 }
 
-/// This happens after a run with the state in memory: the disk of the state is empty.
+/// This happens after a run with an in-memory state: the state's disk is empty.
 #[test]
 fn a_state_older_than_the_newest_snapshot_is_replaced_by_it() {
     let mut disks = disks(&[LogWrite::Append(entries(1, 9)), purge(5)], &entries(1, 7));
@@ -176,8 +176,8 @@ fn a_state_older_than_the_newest_snapshot_is_replaced_by_it() {
     start(&disks).expect("start driver");
 }
 
-/// The state has a mark of an unfinished installation, left by a crash. Since then the node has
-/// run with another state, and has written entries after the snapshot.
+/// A crash left the marker of an unfinished installation in the state. The node has since run with
+/// another state and written entries after the snapshot.
 #[test]
 fn an_old_mark_of_an_installation_does_not_delete_later_entries() {
     let disks = disks(&[LogWrite::Append(entries(1, 5))], &entries(1, 5));

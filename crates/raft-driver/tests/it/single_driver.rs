@@ -1,4 +1,4 @@
-//! Tests of a single driver: runs of workers that overlap, idle time, and its status.
+//! Tests of a single driver: overlapping worker runs, idle time and status.
 
 use raft_core::{
     Body, Config, Entry, Incarnation, Index, Membership, Message, NodeId, Position, SnapshotMeta,
@@ -40,7 +40,7 @@ fn append(term: u64, entries: Vec<Entry>) -> TransportEvent {
     message(term, Body::Append { prev: Position::ZERO, entries, commit: Index(0) })
 }
 
-/// The core may have effects directly after a start, for example committed entries to apply.
+/// The core may have effects right after startup, such as committed entries to apply.
 #[test]
 fn after_a_start_the_raft_worker_has_work() {
     let (_disks, driver) = driver(3);
@@ -55,7 +55,7 @@ fn a_run_has_no_visible_effect_before_it_ends() {
     assert!(driver.has_work(Worker::Raft, Time(0)));
     driver.begin(Worker::Raft, Time(0)).expect("begin worker run");
     assert!(driver.is_busy(Worker::Raft) && !driver.is_busy(Worker::Log));
-    assert!(!driver.has_work(Worker::Raft, Time(0)), "it already runs");
+    assert!(!driver.has_work(Worker::Raft, Time(0)), "the worker is already running");
     driver.deliver(message(9, Body::HigherTerm));
     driver.run(Worker::Raft, Time(0)).expect("run worker");
     driver.begin(Worker::Raft, Time(0)).expect("begin worker run");
@@ -65,7 +65,7 @@ fn a_run_has_no_visible_effect_before_it_ends() {
 
     driver.end(Worker::Raft);
     assert!(!driver.is_busy(Worker::Raft));
-    assert!(!driver.take_outgoing().notices.is_empty(), "it became a candidate");
+    assert!(!driver.take_outgoing().notices.is_empty(), "the node became a candidate");
     assert!(driver.has_work(Worker::Log, Time(0)));
 }
 
@@ -79,7 +79,7 @@ fn an_idle_driver_does_all_background_work() {
         assert_eq!(driver.machine().upkeep, left);
     }
     assert!(!driver.has_idle_work());
-    // After a write of a hard state, the log has idle work again. The state machine has none.
+    // After a hard state write, the log has idle work again. The state machine has none.
     driver.deliver(message(9, Body::HigherTerm));
     driver.run(Worker::Raft, Time(0)).expect("run worker");
     driver.run(Worker::Log, Time(0)).expect("run worker");

@@ -1,4 +1,4 @@
-//! Reads a list of invocations of `etcdctl`.
+//! Parses a script of `etcdctl` invocations.
 //!
 //! ```text
 //! # a comment
@@ -7,22 +7,22 @@
 //! < a line                  a line of its standard input
 //! ```
 
-/// One call of `etcdctl`.
+/// One invocation of `etcdctl`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Invocation {
-    /// Its line in the list, from 1.
+    /// The line number in the script, starting at 1.
     pub line: usize,
-    /// The text of this line.
+    /// The text of the line.
     pub text: String,
-    /// Variables of its environment.
+    /// Environment variables.
     pub env: Vec<(String, String)>,
-    /// Its arguments.
+    /// Command-line arguments.
     pub words: Vec<String>,
-    /// Its standard input.
+    /// Standard input.
     pub stdin: String,
 }
 
-/// Reads a list. Panics if a line is invalid.
+/// Parses a script. Panics if a line is invalid.
 pub fn read(list: &str) -> Vec<Invocation> {
     let mut invocations: Vec<Invocation> = Vec::new();
     for (number, line) in list.lines().enumerate() {
@@ -54,7 +54,7 @@ fn is_variable(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|letter| letter.is_ascii_uppercase() || letter == '_')
 }
 
-/// Splits a line into words at blanks that are not in single quotes.
+/// Splits a line into words at spaces outside single quotes.
 fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -69,7 +69,7 @@ fn split(line: &str) -> Vec<String> {
             letter => word.get_or_insert_default().push(letter),
         }
     }
-    assert!(!is_quoted, "a quote is not closed: {line}");
+    assert!(!is_quoted, "unclosed quote: {line}");
     words.extend(word);
     words
 }

@@ -19,15 +19,14 @@ use raft_storage::{SnapshotStore, StateMachine, StorageError};
 use super::input::Input;
 use super::memory;
 
-/// The most memory for each byte of a command while it is decoded, in bytes. An operation of two
-/// bytes becomes a value of about 200 bytes, in a list that doubles when it is full.
+/// Memory limit for decoding a command, in bytes per input byte. A two-byte operation decodes to
+/// about 200 bytes, in a vector that grows by doubling.
 const MEMORY_PER_BYTE: usize = 1000;
-/// The most memory for each byte of a snapshot while it is installed, in bytes.
+/// Memory limit for installing a snapshot, in bytes per input byte.
 const INSTALL_MEMORY_PER_BYTE: usize = 200;
 
-/// Applies up to 16 commands to two replicas. Both must give the same replies and have the same
-/// state afterwards. A command that can be decoded must not change when it is encoded and decoded
-/// again.
+/// Applies up to 16 commands to two replicas, which must return the same replies and reach the same
+/// state. Every command that decodes must round-trip.
 pub fn commands(bytes: &[u8]) {
     let mut replicas = [replica(), replica()];
     let mut input = Input::new(bytes);
@@ -39,22 +38,21 @@ pub fn commands(bytes: &[u8]) {
         let Ok(decoded) = decoded else { continue };
         if let Ok((caller, operation)) = decoded {
             let again = Entry { payload: codec::encode_as(&caller, &operation), ..entry.clone() };
-            let decoded = codec::decode(&again).expect("its operation is known");
+            let decoded = codec::decode(&again).expect("decode encoded operation");
             assert_eq!(decoded, Ok((caller, operation)));
         }
         let replies = replicas.each_mut().map(|replica| apply(replica, &entry));
-        assert_eq!(replies[0], replies[1], "replicas are equal");
+        assert_eq!(replies[0], replies[1], "replicas diverged");
         let hashes = replicas.each_ref().map(|replica| replica.reader().view().state_hash());
-        let [one, other] = hashes.map(|hash| hash.expect("the disk works"));
-        assert_eq!(one, other, "replicas are equal");
+        let [one, other] = hashes.map(|hash| hash.expect("hash state"));
+        assert_eq!(one, other, "replicas diverged");
         if input.is_empty() {
             return;
         }
     }
 }
 
-/// Draws the payload of a command: an operation, often with numbers at the ends of their ranges, or
-/// arbitrary bytes.
+/// Draws a command's payload: an operation, often with boundary values, or arbitrary bytes.
 fn payload(input: &mut Input<'_>) -> Bytes {
     let mut number = || input.number().cast_signed();
     let operation = match number() {
@@ -91,17 +89,17 @@ fn payload(input: &mut Input<'_>) -> Bytes {
     codec::encode_as(&Caller::User { name: "u".into(), auth_revision: None }, &operation)
 }
 
-/// Installs a snapshot with arbitrary bytes or a damaged state. The state machine must reject it,
-/// or the installed state can be read and written without a panic.
+/// Installs a snapshot of arbitrary bytes or of a corrupted state. Either the state machine rejects
+/// it, or the installed state can be read and written without a panic.
 pub fn snapshot_installations(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let file = if input.flag() { input.rest().to_vec() } else { damaged_dump(&mut input) };
-    let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("it opens");
-    let mut sink = snapshots.create().expect("the disk works");
-    sink.begin_file("state").expect("the disk works");
-    sink.write(&file).expect("the disk works");
-    sink.finish(bootstrap()).expect("the disk works");
-    let mut source = snapshots.open_newest().expect("it is complete");
+    let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("open snapshot store");
+    let mut sink = snapshots.create().expect("create snapshot");
+    sink.begin_file("state").expect("begin snapshot file");
+    sink.write(&file).expect("write to the simulated disk");
+    sink.finish(bootstrap()).expect("finish snapshot");
+    let mut source = snapshots.open_newest().expect("open newest snapshot");
     let mut replica = replica();
     let installed =
         memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || replica.install(source.as_mut()));
@@ -129,7 +127,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
     }
 }
 
-/// Imports a damaged backup. It must be rejected, or give a state that can be read, written, and
+/// Imports a corrupted backup. It must be rejected, or yield a state that can be read, written,
 /// backed up and imported again.
 pub fn backups(bytes: &[u8]) {
     let export = |machine: &KvStateMachine| {
@@ -140,7 +138,7 @@ pub fn backups(bytes: &[u8]) {
     };
     let import = |file: &[u8]| {
         let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
-        let store = Arc::new(store.expect("it opens"));
+        let store = Arc::new(store.expect("open state store"));
         backup::import(Cursor::new(file), store, bootstrap().membership, 0)
     };
     let (mut input, mut file) = (Input::new(bytes), export(&replica()));
@@ -166,19 +164,19 @@ pub fn backups(bytes: &[u8]) {
         let entry = next_entry(&machine, codec::encode_as(&Caller::Node, &operation));
         apply(&mut machine, &entry).expect("the state is consistent");
     }
-    import(&export(&machine)).expect("a backup of it is valid");
+    import(&export(&machine)).expect("import re-exported backup");
 }
 
-/// The file of a valid snapshot, changed at up to five places.
+/// The file of a valid snapshot, mutated in up to five places.
 fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
-    let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("it opens");
-    let mut sink = snapshots.create().expect("the disk works");
-    let job = replica().prepare_snapshot().expect("the disk works");
-    let meta = job.run(sink.as_mut()).expect("the disk works");
-    sink.finish(meta).expect("the disk works");
-    let mut source = snapshots.open_newest().expect("it is complete");
+    let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("open snapshot store");
+    let mut sink = snapshots.create().expect("create snapshot");
+    let job = replica().prepare_snapshot().expect("prepare snapshot");
+    let meta = job.run(sink.as_mut()).expect("write snapshot");
+    sink.finish(meta).expect("finish snapshot");
+    let mut source = snapshots.open_newest().expect("open newest snapshot");
     let mut file = Vec::new();
-    while let Some(chunk) = source.next_chunk(1 << 20).expect("it is whole") {
+    while let Some(chunk) = source.next_chunk(1 << 20).expect("read snapshot") {
         file.extend_from_slice(&chunk.bytes);
     }
     for _ in 0..input.below(6) {
@@ -193,8 +191,9 @@ fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
 /// A replica with two users, a lease and two keys. One of the keys was written twice.
 fn replica() -> KvStateMachine {
     let disk = MemoryDisk::new();
-    let store = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("it opens");
-    let mut machine = KvStateMachine::open(Arc::new(store), bootstrap()).expect("it opens");
+    let store = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("open state store");
+    let mut machine =
+        KvStateMachine::open(Arc::new(store), bootstrap()).expect("open state machine");
     let lease = GrantLeaseRequest { lease: 1, ttl_seconds: 1 };
     let entry = next_entry(&machine, codec::encode(&Operation::GrantLease(lease)));
     apply(&mut machine, &entry).expect("the command is valid");

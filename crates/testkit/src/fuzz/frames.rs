@@ -1,4 +1,4 @@
-//! Fuzz targets for the decoding of frames between nodes, and of memberships.
+//! Fuzz targets for decoding peer frames and memberships.
 
 use proto::sealed::StreamChecksum;
 use raft_core::Membership;
@@ -7,12 +7,12 @@ use raft_net::codec;
 use super::memory;
 use crate::frames::assert_sound;
 
-/// The most memory for each byte of the input while it is decoded, in bytes. An entry of two bytes
-/// becomes a value of about 90 bytes, in a list that doubles when it is full.
+/// Memory limit for decoding, in bytes per input byte. A two-byte entry decodes to about 90 bytes,
+/// in a vector that grows by doubling.
 const MEMORY_PER_BYTE: usize = 250;
 
-/// Decodes a frame, once as it is and once with the right checksum in front. A frame that can be
-/// decoded must be valid, and must not change when it is encoded and decoded again.
+/// Decodes a frame, once as is and once prefixed with the correct checksum. A frame that decodes
+/// must be valid and must round-trip.
 pub fn frames(bytes: &[u8]) {
     if let Ok(frame) = codec::decode(bytes) {
         assert_sound(&frame);
@@ -26,7 +26,7 @@ pub fn frames(bytes: &[u8]) {
     assert_eq!(codec::decode(&again), Ok(frame));
 }
 
-/// Decodes a membership. If that succeeds, it must not change when it is encoded and decoded again.
+/// Decodes a membership. If that succeeds, it must round-trip.
 pub fn memberships(bytes: &[u8]) {
     let decode = |bytes: &[u8]| Membership::decode(Membership::FORMAT, bytes);
     let decoded = memory::bounded(bytes.len(), MEMORY_PER_BYTE, || decode(bytes));

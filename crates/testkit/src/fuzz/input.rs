@@ -1,7 +1,6 @@
-//! Draws values from the bytes of the fuzzer.
+//! Draws values from the fuzzer's input.
 
-/// The bytes that are not used yet. When none are left, all further numbers are 0. So every input
-/// is long enough.
+/// The unconsumed input. Once it is exhausted, every number is 0, so no input is too short.
 pub struct Input<'a> {
     rest: &'a [u8],
 }
@@ -12,12 +11,12 @@ impl<'a> Input<'a> {
         Input { rest: bytes }
     }
 
-    /// Whether all bytes are used.
+    /// Whether the input is exhausted.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The next `most` bytes, or fewer if fewer are left.
+    /// The next `most` bytes, or all that remain.
     pub fn take(&mut self, most: usize) -> &'a [u8] {
         let (taken, rest) = self.rest.split_at(most.min(self.rest.len()));
         self.rest = rest;
@@ -39,8 +38,8 @@ impl<'a> Input<'a> {
         (usize::from(self.byte()) | usize::from(self.byte()) << 8) % end
     }
 
-    /// A number of 64 bits. Most are small. Some are close to the largest number of 64 bits, of 63
-    /// bits or of 32 bits, where code often has errors.
+    /// A 64-bit number. Most are small; some are near the largest 64-, 63- or 32-bit value, where
+    /// bugs are common.
     pub fn number(&mut self) -> u64 {
         let byte = self.byte();
         match byte {
@@ -63,7 +62,7 @@ impl<'a> Input<'a> {
         self.take(length)
     }
 
-    /// All bytes that are left.
+    /// All remaining bytes.
     pub fn rest(self) -> &'a [u8] {
         self.rest
     }

@@ -1,4 +1,4 @@
-//! Fuzz target for the start of a log, with arbitrary, crafted or damaged files.
+//! Fuzz target for log recovery from arbitrary, crafted or corrupted files.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use super::memory;
 
 const SECTOR: usize = 512;
 const SEGMENT_BYTES: usize = 4096;
-/// The most memory for each byte on the disk while the log is opened, in bytes.
+/// Memory limit for opening the log, in bytes per byte on disk.
 const MEMORY_PER_BYTE: usize = 40;
 
-/// Opens a log with invalid files. That must succeed or return an error. If it succeeds, all
-/// entries can be read, the log can be written, and the next start finds the same entries.
+/// Opens a log with invalid files, which must succeed or return an error. On success, all entries
+/// are readable, the log is writable, and reopening it finds the same entries.
 pub fn log(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     match input.byte() % 3 {
@@ -35,7 +35,7 @@ fn raw(input: Input<'_>) {
     let files = fresh();
     let bytes = input.rest();
     let bytes = &bytes[..bytes.len().min(SEGMENT_BYTES)];
-    files.damage(&segment(&files), 0, bytes).expect("the segment is there");
+    files.damage(&segment(&files), 0, bytes).expect("corrupt file");
     let _ = start(&files);
 }
 
@@ -44,7 +44,7 @@ fn raw(input: Input<'_>) {
 fn crafted(input: &mut Input<'_>) {
     let files = fresh();
     let name = segment(&files);
-    let found = files.contents(&name).expect("the segment is there");
+    let found = files.contents(&name).expect("read file");
     let mut out = header(input, &found);
     let mut previous = 0;
     let mut seq = 1;
@@ -55,7 +55,7 @@ fn crafted(input: &mut Input<'_>) {
         let mut frame = Vec::new();
         frame.put_slice(if is_idle_marker { b"BIDL" } else { b"BFRM" });
         frame.put_u32_le(payload.len() as u32);
-        // The id of the segment, which is in its header too.
+        // The segment id, which is also in the segment's header.
         frame.put_slice(&found[24..32]);
         frame.put_u64_le(if is_idle_marker { seq - 1 } else { seq });
         frame.put_u64_le(seq - 1);
@@ -71,12 +71,12 @@ fn crafted(input: &mut Input<'_>) {
         out.extend(frame);
     }
     out.truncate(SEGMENT_BYTES);
-    files.damage(&name, 0, &out).expect("the segment is there");
+    files.damage(&name, 0, &out).expect("corrupt file");
     let _ = start(&files);
 }
 
-/// The header of the segment `found`. In half of the cases it gets another hard state, last position
-/// and base, which begin at byte 52. Bytes 12 to 15 are the size of the header.
+/// The header of the segment `found`. Half the time, it gets a different hard state, last position
+/// and base, which start at byte 52. Bytes 12 to 15 hold the header's size.
 fn header(input: &mut Input<'_>, found: &[u8]) -> Vec<u8> {
     let mut out = found[..52].to_vec();
     if input.flag() {
@@ -94,8 +94,8 @@ fn header(input: &mut Input<'_>, found: &[u8]) -> Vec<u8> {
     out
 }
 
-/// One to four writes. The first byte of a write is its kind: 1 hard state, 2 append, 3 purge, 4 reset.
-/// Some of them are arbitrary bytes.
+/// One to four writes, some of them arbitrary bytes. The first byte of a write is its kind: 1 hard
+/// state, 2 append, 3 purge, 4 reset.
 fn payload(input: &mut Input<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     for _ in 0..=input.below(4) {
@@ -119,8 +119,7 @@ fn payload(input: &mut Input<'_>) -> Vec<u8> {
     out
 }
 
-/// An append of up to three entries with consecutive indexes. Sometimes the number of entries in it
-/// is wrong.
+/// An append of up to three consecutive entries. Its entry count is sometimes wrong.
 fn append(input: &mut Input<'_>, out: &mut Vec<u8>) {
     let count = input.below(4);
     let claimed = if input.below(16) == 15 { input.number() as u32 } else { count as u32 };
@@ -134,7 +133,7 @@ fn append(input: &mut Input<'_>, out: &mut Vec<u8>) {
         let kind = [0, 1, 2, input.byte()][input.below(4)];
         out.put_u8(kind);
         out.put_u8(1);
-        // Entries of odd terms have a request id of 24 bytes.
+        // Entries of odd terms have a 24-byte request id.
         let has_request = term % 2 == 1;
         out.put_u8(has_request.into());
         if has_request {
@@ -175,8 +174,8 @@ fn membership(input: &mut Input<'_>) -> Bytes {
     Membership::of_voters((1..=1 + input.below(3) as u64).map(NodeId)).encode()
 }
 
-/// Writes a log, damages its files, and opens it. It must be rejected, or have the contents that it
-/// had after one of the written groups.
+/// Writes a log, corrupts its files and opens it. It must be rejected, or have the contents that it
+/// had after one of the write groups.
 fn damaged(input: &mut Input<'_>) {
     let files = SimFiles::new(1);
     let mut groups = vec![(HardState::default(), Vec::new())];
@@ -193,10 +192,9 @@ fn damaged(input: &mut Input<'_>) {
     assert!(is_known, "the log never had these contents: {hard_state}, {entries:?}");
 }
 
-/// Writes groups. Adds the contents of the log after each group to `groups`, with the purged
-/// entries.
+/// Writes groups. After each one, appends the log's contents to `groups`, purged entries included.
 fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, Vec<Entry>)>) {
-    let mut store = open(files).expect("an empty directory can be opened");
+    let mut store = open(files).expect("open empty directory");
     let (mut hard_state, mut log, mut base) = (HardState::default(), Vec::<Entry>::new(), 0);
     for _ in 0..1 + input.below(24) {
         let mut writes = Vec::new();
@@ -212,16 +210,16 @@ fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, V
             .collect();
         log.extend_from_slice(&entries);
         writes.push(LogWrite::Append(entries));
-        store.write(&writes).expect("the disk works");
+        store.write(&writes).expect("write to the simulated disk");
         groups.push((hard_state, log.clone()));
         if input.below(6) == 5 {
             base = log.len();
             let at = Position { term: log[base - 1].term, index: Index(base as u64) };
             let meta = SnapshotMeta { position: at, membership: bootstrap().membership };
-            store.write(&[LogWrite::Purge(meta)]).expect("the disk works");
+            store.write(&[LogWrite::Purge(meta)]).expect("write to the simulated disk");
         }
         if input.below(4) == 3 {
-            store.idle().expect("the disk works");
+            store.idle().expect("do idle work");
         }
     }
 }
@@ -232,14 +230,14 @@ fn entry(term: Term, index: u64, length: usize) -> Entry {
     Entry { term, index, kind, format: 1, payload, request: None }
 }
 
-/// Damages or removes one file.
+/// Corrupts or removes one file.
 fn damage(files: &SimFiles, input: &mut Input<'_>) {
-    let names = files.list("").expect("the directory can be listed");
+    let names = files.list("").expect("list directory");
     if names.is_empty() {
         return;
     }
     let name = &names[input.below(names.len())];
-    let mut contents = files.contents(name).expect("it is there");
+    let mut contents = files.contents(name).expect("read file");
     let from = input.below(contents.len().max(1)).min(contents.len());
     let to = (from + 1 + input.below(1024)).min(contents.len());
     match input.byte() % 4 {
@@ -251,7 +249,7 @@ fn damage(files: &SimFiles, input: &mut Input<'_>) {
             contents.copy_within(other..other + length, from);
         }
         _ if input.below(4) == 3 => {
-            files.remove(name).expect("it is there");
+            files.remove(name).expect("remove file");
             return;
         }
         _ => {
@@ -259,7 +257,7 @@ fn damage(files: &SimFiles, input: &mut Input<'_>) {
             contents[from..from + bytes.len()].copy_from_slice(bytes);
         }
     }
-    files.damage(name, 0, &contents).expect("it is there");
+    files.damage(name, 0, &contents).expect("corrupt file");
 }
 
 /// Opens the log. If that succeeds, appends an entry, opens the log again and compares. Returns the
@@ -276,7 +274,7 @@ fn start(files: &SimFiles) -> Result<(HardState, Vec<Entry>), StorageError> {
     let next = entry(found.log.last().term, found.log.last().index.0 + 1, 9);
     store.write(&[LogWrite::Append(vec![next.clone()])])?;
     drop(store);
-    let store = open(&files.restart(Outage::Kill)).expect("what was accepted is accepted again");
+    let store = open(&files.restart(Outage::Kill)).expect("reopen an accepted log");
     assert_eq!(store.recovered().hard_state, found.hard_state);
     let mut more = entries.clone();
     more.push(next);
@@ -284,14 +282,14 @@ fn start(files: &SimFiles) -> Result<(HardState, Vec<Entry>), StorageError> {
     Ok((found.hard_state, entries))
 }
 
-/// Reads all entries, and checks their indexes and terms against the summary of the log.
+/// Reads all entries and checks their indexes and terms against the log's summary.
 fn read(store: &SegmentLog) -> Vec<Entry> {
     let log = &store.recovered().log;
     let (reader, last) = (store.reader(), log.last().index);
     let mut entries: Vec<Entry> = Vec::new();
     let mut next = log.first_index();
     while next <= last {
-        let some = reader.read(next, last, 1000).expect("what is in the log can be read");
+        let some = reader.read(next, last, 1000).expect("read log entries");
         for entry in some {
             assert_eq!((entry.index, Some(entry.term)), (next, log.term_at(next)));
             next = next.next();
@@ -304,13 +302,13 @@ fn read(store: &SegmentLog) -> Vec<Entry> {
 /// A disk with a new log.
 fn fresh() -> SimFiles {
     let files = SimFiles::new(1);
-    drop(open(&files).expect("an empty directory can be opened"));
+    drop(open(&files).expect("open empty directory"));
     files.restart(Outage::Kill)
 }
 
 fn segment(files: &SimFiles) -> String {
-    let names = files.list("").expect("the directory can be listed");
-    names.into_iter().find(|name| name.ends_with(".log")).expect("there is a segment")
+    let names = files.list("").expect("list directory");
+    names.into_iter().find(|name| name.ends_with(".log")).expect("find segment")
 }
 
 fn open(files: &SimFiles) -> Result<SegmentLog, StorageError> {

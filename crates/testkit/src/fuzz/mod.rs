@@ -1,5 +1,5 @@
-//! The fuzz targets. Each target is a function that gets the bytes of the fuzzer, and panics if a
-//! property does not hold.
+//! The fuzz targets. Each is a function that takes the fuzzer's input and panics if a property is
+//! violated.
 //!
 //! | target | what it makes from the bytes |
 //! |---|---|

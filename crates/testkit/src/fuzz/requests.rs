@@ -1,4 +1,4 @@
-//! Fuzz target for the requests of clients.
+//! Fuzz target for client requests.
 
 use kv_statemachine::auth::Caller;
 use kv_statemachine::{
@@ -11,13 +11,13 @@ use raft_core::{Entry, EntryKind, Index, Term};
 
 use super::memory;
 
-/// The most memory for each byte of a request while it is decoded, in bytes.
+/// Memory limit for decoding a request, in bytes per input byte.
 const MEMORY_PER_BYTE: usize = 1500;
-/// How many operations a transaction may have.
+/// The maximum number of operations in a transaction.
 const MAX_OPERATIONS: u64 = 128;
 
-/// Decodes a request, whose kind is the first byte. The request must be rejected, or its operation
-/// must not change when it is encoded for the log and decoded again.
+/// Decodes a request whose kind is the first byte. The request must be rejected, or its operation
+/// must round-trip through the log encoding.
 pub fn requests(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
     let operation = memory::bounded(bytes.len(), MEMORY_PER_BYTE, || operation(*kind, bytes));
@@ -31,7 +31,7 @@ pub fn requests(bytes: &[u8]) {
         request: None,
     };
     assert_eq!(
-        codec::decode(&entry).expect("its operation is known"),
+        codec::decode(&entry).expect("decode encoded operation"),
         Ok((Caller::Anonymous, operation))
     );
 }
@@ -66,7 +66,7 @@ fn operation(kind: u8, bytes: &[u8]) -> Option<Result<Operation, KvError>> {
     }
 }
 
-/// Checks a transaction, as a node does before it proposes it.
+/// Validates a transaction, as a node does before proposing it.
 fn checked(txn: TxnRequest) -> Result<TxnRequest, KvError> {
     check_txn(&txn, MAX_OPERATIONS).map(|()| txn)
 }

@@ -1,4 +1,4 @@
-//! Fuzz target for the snapshot store: chunks from another node, and a start with damaged files.
+//! Fuzz target for the snapshot store: chunks from a peer, and recovery from corrupted files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,38 +13,38 @@ use raft_storage::{Chunk, SnapshotSource, SnapshotStore, StorageError};
 use super::input::Input;
 use super::memory;
 
-/// The most memory for each byte of the input while it is received, in bytes.
+/// Memory limit for receiving a snapshot, in bytes per input byte.
 const MEMORY_PER_BYTE: usize = 40;
 
-/// The contents of each file, by its name.
+/// File contents by name.
 type Contents = BTreeMap<String, Vec<u8>>;
 
-/// Receives arbitrary chunks. They must be rejected, or the snapshot has exactly their contents.
-/// Then damages the snapshot and opens it again. The damage must be detected, or change nothing.
+/// Receives arbitrary chunks, which must be rejected or stored exactly. Then corrupts the snapshot
+/// and reopens it. The corruption must be detected or have no effect.
 pub fn snapshots(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let files = SimFiles::new(1);
-    let store = open(&files).expect("an empty directory can be opened");
+    let store = open(&files).expect("open empty directory");
     let sent = memory::bounded(bytes.len(), MEMORY_PER_BYTE, || receive(&store, &mut input));
     let Ok(sent) = sent else {
         assert!(store.open_received(FROM, ID).is_err(), "a rejected snapshot is removed");
         return;
     };
-    let mut source = store.open_received(FROM, ID).expect("it is complete");
+    let mut source = store.open_received(FROM, ID).expect("open received snapshot");
     assert_eq!(source.meta(), &meta());
-    assert_eq!(read(source.as_mut()).expect("it is whole"), sent);
+    assert_eq!(read(source.as_mut()).expect("read snapshot"), sent);
     drop(source);
-    store.promote(FROM, ID).expect("it is there");
+    store.promote(FROM, ID).expect("promote snapshot");
     assert_eq!(store.newest(), Some(meta()));
     drop(store);
     let files = files.restart(Outage::Kill);
     damage(&files, &mut input);
     let Ok(store) = open(&files) else { return };
     let newest = store.newest();
-    assert!(newest.is_none() || newest == Some(meta()), "{newest:?} was never there");
+    assert!(newest.is_none() || newest == Some(meta()), "{newest:?} was never written");
     let Ok(mut source) = store.open_newest() else { return };
     if let Ok(found) = read(source.as_mut()) {
-        assert_eq!(found, sent, "the damage was not detected");
+        assert_eq!(found, sent, "the corruption was not detected");
     }
 }
 
@@ -60,9 +60,9 @@ fn open(files: &SimFiles) -> Result<FileSnapshots, StorageError> {
     FileSnapshots::open(Arc::new(files.clone()))
 }
 
-/// Receives chunks. Most of them continue the previous ones. Returns the contents of the files.
+/// Receives chunks, most of which continue the previous one. Returns the files' contents.
 fn receive(store: &FileSnapshots, input: &mut Input<'_>) -> Result<Contents, StorageError> {
-    let mut sink = store.receive(FROM, ID, meta()).expect("the disk works");
+    let mut sink = store.receive(FROM, ID, meta()).expect("start receiving snapshot");
     let mut sent = Contents::new();
     for _ in 0..1 + input.below(12) {
         let name = name(input);
@@ -84,7 +84,7 @@ fn receive(store: &FileSnapshots, input: &mut Input<'_>) -> Result<Contents, Sto
     Ok(sent)
 }
 
-/// Draws the name of a file: often a valid one, sometimes one that must be rejected.
+/// Draws a file name: usually a valid one, sometimes one that must be rejected.
 fn name(input: &mut Input<'_>) -> String {
     let known = ["a", "b", "a", "state", "a", "..", "balsa-manifest", "", "../a", "x/y"];
     match known.get(input.below(12)) {
@@ -105,13 +105,14 @@ fn read(source: &mut dyn SnapshotSource) -> Result<Contents, StorageError> {
 
 /// Changes some bytes in a file of the newest snapshot, or removes the file.
 fn damage(files: &SimFiles, input: &mut Input<'_>) {
-    let directories = files.list("").expect("the directory can be listed");
-    let directory = directories.iter().find(|name| name.starts_with("own-")).expect("it is there");
-    let names = files.list(directory).expect("the directory can be listed");
+    let directories = files.list("").expect("list directory");
+    let directory =
+        directories.iter().find(|name| name.starts_with("own-")).expect("find snapshot directory");
+    let names = files.list(directory).expect("list directory");
     let name = format!("{directory}/{}", names[input.below(names.len())]);
-    let mut contents = files.contents(&name).expect("it is there");
+    let mut contents = files.contents(&name).expect("read file");
     if input.below(16) == 15 {
-        files.remove(&name).expect("it is there");
+        files.remove(&name).expect("remove file");
         return;
     }
     let from = input.below(contents.len() + 1);
@@ -119,5 +120,5 @@ fn damage(files: &SimFiles, input: &mut Input<'_>) {
     let end = (from + bytes.len()).max(contents.len());
     contents.resize(end, 0);
     contents[from..from + bytes.len()].copy_from_slice(bytes);
-    files.damage(&name, 0, &contents).expect("it is there");
+    files.damage(&name, 0, &contents).expect("corrupt file");
 }

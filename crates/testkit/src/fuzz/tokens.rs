@@ -15,8 +15,8 @@ pub fn tokens(bytes: &[u8]) {
     let jwt = Jwt::new("HS256", Some(SECRET), None, TTL).expect("the secret is valid");
     assert_eq!(jwt.verify(&String::from_utf8_lossy(bytes)), None);
     if let Ok(claims) = serde_json::from_slice::<Value>(bytes) {
-        let key = EncodingKey::from_secret(SECRET).expect("the secret is valid");
-        let token = jsonwebtoken::encode(&Header::default(), &claims, &key).expect("it is JSON");
+        let key = EncodingKey::from_secret(SECRET).expect("create key");
+        let token = jsonwebtoken::encode(&Header::default(), &claims, &key).expect("encode token");
         assert!(jwt.verify(&token).is_none_or(|(user, _)| claims["username"] == user));
     }
     for method in ["RS256", "ES256", "EdDSA"] {

@@ -51,14 +51,14 @@ fn no_bytes_are_a_valid_token() {
     replay::run("tokens", 2000, tokens::tokens);
 }
 
-/// An entry needs far more memory than the two bytes in which it can be sent.
+/// A decoded entry takes far more memory than its two bytes on the wire.
 #[test]
 fn a_frame_full_of_empty_entries_uses_no_more_memory_than_its_length() {
     // The tags of the protobuf fields: a frame (0x12) with an append (0x22), which has an empty
     // position (0x0a) and empty entries (0x12).
     let field = |tag: u8, content: &[u8]| {
         let mut field = vec![tag];
-        prost::encode_length_delimiter(content.len(), &mut field).expect("a vector has room");
+        prost::encode_length_delimiter(content.len(), &mut field).expect("encode length");
         field.extend_from_slice(content);
         field
     };

@@ -1,5 +1,5 @@
-//! Runs a fuzz target without a fuzzer, so that the stable toolchain is enough. The inputs are
-//! those of the corpus, damaged ones, and random bytes.
+//! Runs a fuzz target on the stable toolchain, without a fuzzer. The inputs are the corpus,
+//! mutations of it, and random bytes.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -9,8 +9,8 @@ use proptest::test_runner::{FileFailurePersistence, TestError, TestRunner};
 /// The maximum length of a random input, in bytes.
 const MAX_RANDOM_BYTES: usize = 2000;
 
-/// Runs a target on its whole corpus, and then on `cases` damaged or random inputs. An input that
-/// fails is shrunk and printed, and its seed is stored in `tests/fuzz.regressions`.
+/// Runs a target on its whole corpus, then on `cases` mutated or random inputs. A failing input is
+/// shrunk and printed, and its seed is stored in `tests/fuzz.regressions`.
 ///
 /// # Panics
 ///
@@ -33,19 +33,20 @@ pub fn run(target: &str, cases: u32, run: impl Fn(&[u8])) {
     assert!(tested.is_ok(), "{target}: {tested:?}");
 }
 
-/// The inputs that the fuzzer has stored for a target.
+/// A target's corpus.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let directory = testkit::repository::root().join("fuzz/corpus").join(target);
     let listed = std::fs::read_dir(&directory);
     let listed = listed.unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    let mut paths: Vec<_> = listed.map(|entry| entry.expect("it is listed").path()).collect();
+    let mut paths: Vec<_> =
+        listed.map(|entry| entry.expect("read directory entry").path()).collect();
     paths.sort();
     assert!(!paths.is_empty(), "{} is empty", directory.display());
-    paths.iter().map(|path| std::fs::read(path).expect("it can be read")).collect()
+    paths.iter().map(|path| std::fs::read(path).expect("read corpus file")).collect()
 }
 
-/// Three of four inputs come from the corpus, with up to seven changed bytes and sometimes without
-/// their end. The others are random bytes.
+/// Three in four inputs come from the corpus, with up to seven bytes changed, and sometimes
+/// truncated. The rest are random bytes.
 fn inputs(corpus: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let edits = vec((any::<Index>(), any::<u8>()), 0..8);
     let damaged = (prop::sample::select(corpus), edits, any::<Index>(), any::<bool>());

@@ -2,7 +2,7 @@
 
 use testkit::repository::{self, Source};
 
-/// A text that begins like this is a path of this repository.
+/// Prefixes that identify a path in this repository.
 const DIRECTORIES: &[&str] = &["crates/", "docs/", "proto/", "scripts/", ".ci/"];
 
 #[test]
@@ -53,7 +53,7 @@ fn documents() -> Vec<Source> {
     documents
 }
 
-/// Reports paths that do not exist and are in the document, as code or as the target of a link.
+/// Reports nonexistent paths that the document names in code spans or link targets.
 fn missing(document: &Source, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
     let directory = document.path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let as_code = between(&document.text, '`', '`')
@@ -77,14 +77,14 @@ fn missing(document: &Source, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
         .collect()
 }
 
-/// The parts of each line between two characters.
+/// The spans of each line between two delimiters.
 fn between(text: &str, open: char, close: char) -> Vec<&str> {
     let mut found = Vec::new();
     for line in text.lines() {
         let mut rest = line;
         while let Some((_, after)) = rest.split_once(open) {
-            let Some((piece, after)) = after.split_once(close) else { break };
-            found.push(piece);
+            let Some((span, after)) = after.split_once(close) else { break };
+            found.push(span);
             rest = after;
         }
     }

@@ -1,4 +1,4 @@
-//! Tests that every exception from a lint and every ignored test has a reason.
+//! Tests that every lint exception and every ignored test has a reason.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use testkit::repository::{self, Source};
 /// The attributes that make an exception.
 const KINDS: &[&str] = &["allow(", "expect(", "ignore"];
 
-/// How the reason of every `#[ignore]` ends.
+/// The required suffix of every `#[ignore]` reason.
 const LONG_TEST: &str = "run by `make test-long`";
 
 /// An attribute that makes an exception.
 #[derive(Debug, PartialEq, Eq)]
 struct Exception {
     kind: &'static str,
-    /// Its place, as `path:line`.
+    /// The location, as `path:line`.
     place: String,
     /// Whether it has `reason = "…"`, or a comment before it or on its line.
     has_reason: bool,
@@ -84,7 +84,7 @@ fn an_exception_without_a_reason_is_reported() {
     assert_eq!(found("#[derive(Debug)]\nx.expect(\"y\");\n"), vec![]);
 }
 
-/// The exceptions in a file. Only attributes at the begin of a line are found.
+/// The exceptions in a file. Only attributes at the start of a line are found.
 fn exceptions(source: &Source) -> Vec<Exception> {
     let lines: Vec<&str> = source.text.lines().map(str::trim).collect();
     let mut found = Vec::new();
@@ -119,7 +119,7 @@ fn is_of_kind(attribute: &str, kind: &str) -> bool {
         || (inner.starts_with("cfg_attr(") && inner.contains(&format!(", {kind}")))
 }
 
-/// Whether the line is a normal comment. Documentation comments are no reasons.
+/// Whether the line is a plain comment. Doc comments do not count as reasons.
 fn is_comment(line: &str) -> bool {
     line.starts_with("//") && !line.starts_with("///") && !line.starts_with("//!")
 }

@@ -1,6 +1,6 @@
-//! Tests that the table in `docs/known-failures.md` is complete: it has a row for each failure,
-//! and each row names existing tests, all scripts about this failure, and its planted bugs. These
-//! are bugs that are built in only to check that the tests find them.
+//! Tests that the table in `docs/known-failures.md` is complete: it has a row for each failure, and
+//! each row names existing tests, all scripts for that failure, and its planted bugs (deliberate
+//! bugs that check that the tests catch them).
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use testkit::repository;
 
 const DOCUMENT: &str = "docs/known-failures.md";
 
-/// The scripts about failures, each named after its row: `F01_…`.
+/// The failure scripts, each named after its row: `F01_…`.
 const SCRIPTS: &str = "crates/raft-core/tests/scripts/failures";
 
 /// The number of failures: F01 to F55.
 const FAILURES: usize = 58;
 
-/// The text in the cell of the tests if there is no test yet.
+/// The placeholder in the tests column if there is no test yet.
 const PENDING: &str = "pending";
 
 /// A row: `| F01 | failure | how it arises | protection | tests | planted as |`.
@@ -130,13 +130,13 @@ fn unplanted(rows: &[Row], planted: &BTreeMap<String, Vec<String>>) -> Vec<Strin
     wrong
 }
 
-/// The names of the scripts about failures, in order.
+/// The names of the failure scripts, sorted.
 fn scripts() -> Vec<String> {
     let directory = repository::root().join(SCRIPTS);
     let files = std::fs::read_dir(&directory)
         .unwrap_or_else(|error| panic!("{SCRIPTS} cannot be listed: {error}"));
     let name = |file: std::io::Result<std::fs::DirEntry>| {
-        file.expect("a directory can be listed").file_name().to_string_lossy().into_owned()
+        file.expect("read directory entry").file_name().to_string_lossy().into_owned()
     };
     let mut names: Vec<String> = files.map(name).collect();
     names.sort();

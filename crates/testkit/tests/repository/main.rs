@@ -1,8 +1,7 @@
-//! Tests of the repository itself: dependencies between crates, rules for the source, and names
-//! in the documents.
+//! Tests of the repository itself: crate dependencies, source conventions, and paths in documents.
 //!
-//! Each check is a function that returns a list of errors. A second test calls it with wrong
-//! data, and must get the expected errors.
+//! Each check is a function that returns a list of errors. A second test feeds it invalid input and
+//! asserts the expected errors.
 
 mod dependency_rules;
 mod documents;

@@ -18,7 +18,7 @@ pub use network::{Link, Network, Packet};
 pub use node::{Auto, Batch, Fetch, LogView, Node, State};
 pub use safety::{Checker, CoreStatus, View};
 
-/// An error describes a violated property (which, where and how), or an invalid command.
+/// An error describes a violated property (which one, where and how) or an invalid command.
 pub type Outcome = Result<(), String>;
 
 /// A command fails if messages or timers have not settled after this many rounds. No script needs
@@ -42,13 +42,13 @@ impl Cluster {
         self.nodes.insert(config.id, Node::new(config, base, auto));
     }
 
-    /// A number for the next request.
+    /// Allocates the next request number.
     pub fn ticket(&mut self) -> Ticket {
         self.tickets += 1;
         Ticket(self.tickets)
     }
 
-    /// The node with this id. An error if there is none.
+    /// The node with this id, or an error if there is none.
     pub fn node(&mut self, id: NodeId) -> Result<&mut Node, String> {
         self.nodes.get_mut(&id).ok_or_else(|| format!("there is no node {id}"))
     }
@@ -83,7 +83,7 @@ impl Cluster {
         self.step_quietly(id, event)
     }
 
-    /// Like [`Cluster::step`], but does not print the event. For the completion of work.
+    /// Like [`Cluster::step`], but does not print the event. Used for completions.
     pub fn step_quietly(&mut self, id: NodeId, event: Event) -> Outcome {
         let now = self.now;
         let mut effects = self.node(id)?.step(now, event);

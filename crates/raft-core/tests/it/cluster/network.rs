@@ -26,8 +26,8 @@ impl fmt::Display for Packet {
     }
 }
 
-/// Packets in flight, links that are cut, and packets that a script holds back to deliver them
-/// later. Each group of these has a name.
+/// Packets in flight, cut links, and named groups of packets that a script holds back for later
+/// delivery.
 #[derive(Default)]
 pub struct Network {
     queues: BTreeMap<Link, VecDeque<Packet>>,
@@ -36,7 +36,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Whether packets of this link are lost.
+    /// Whether this link drops packets.
     pub fn is_cut(&self, link: Link) -> bool {
         self.cut.contains(&link)
     }

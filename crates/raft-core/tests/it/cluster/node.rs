@@ -65,7 +65,7 @@ pub struct Node {
     pub memory: LogView,
     /// The log after all writes that were performed.
     pub disk: LogView,
-    /// Writes issued and not performed.
+    /// Writes issued but not yet performed.
     pub writes: VecDeque<Write>,
     /// The last write that was performed since the last start.
     pub performed: WriteSeq,
@@ -77,10 +77,10 @@ pub struct Node {
     pub received_snapshots: BTreeMap<(NodeId, TransferId), (SnapshotMeta, State)>,
     pub batches: VecDeque<Batch>,
     pub fetches: VecDeque<Fetch>,
-    /// The core requested a snapshot.
+    /// Whether the core has requested a snapshot.
     pub snapshot_wanted: bool,
     pub auto: Auto,
-    /// Why the core told this node to stop.
+    /// Why the core stopped this node.
     pub stopped: Option<StopReason>,
 }
 
@@ -107,8 +107,7 @@ impl Node {
         }
     }
 
-    /// The incarnation of the current or the last process. In hexadecimal, 23 is the third one of
-    /// n2.
+    /// The incarnation of the current or most recent process. In hexadecimal, 23 is n2's third.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation(self.config.id.0 * 16 + self.boots)
     }
@@ -157,7 +156,7 @@ impl Node {
             let mut status = before.clone();
             let changed = raft.refresh(&mut status);
             assert_eq!(status, raft.status(), "`refresh` updates the whole status");
-            assert_eq!(changed, status != before, "`refresh` says whether anything changed");
+            assert_eq!(changed, status != before, "`refresh` reports whether anything changed");
             let stepped_down = before.role == RoleName::Leader && status.role != RoleName::Leader;
             let reasons =
                 effects.iter().filter(|effect| matches!(effect, Effect::SteppedDown { .. }));
@@ -215,7 +214,8 @@ impl Node {
     /// Takes a snapshot of the current state.
     pub fn take_snapshot(&mut self) -> SnapshotMeta {
         self.snapshot_wanted = false;
-        let meta = self.disk.summary().meta_at(self.state.index()).expect("applied is in the log");
+        let meta =
+            self.disk.summary().meta_at(self.state.index()).expect("applied index is in the log");
         self.snapshot = (meta.clone(), self.state.clone());
         meta
     }
@@ -226,7 +226,7 @@ impl Node {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogView {
     pub hard_state: HardState,
-    /// The log begins after this.
+    /// The log begins after this position.
     pub base: SnapshotMeta,
     /// Consecutive entries after the base.
     pub entries: Vec<Entry>,
@@ -285,7 +285,7 @@ impl LogView {
         let entries = self.entries.iter().filter(|entry| entry.kind == EntryKind::MEMBERSHIP);
         let later = entries.map(|entry| {
             let membership = Membership::decode(entry.format, &entry.payload);
-            (entry.index, membership.expect("a core accepts no broken membership"))
+            (entry.index, membership.expect("core accepts only valid memberships"))
         });
         let first = (self.base.position.index, self.base.membership.clone());
         std::iter::once(first).chain(later).collect()
@@ -293,10 +293,10 @@ impl LogView {
 
     /// The current membership.
     pub fn membership(&self) -> Membership {
-        self.memberships().pop().expect("the log has one at its base").1
+        self.memberships().pop().expect("the base has a membership").1
     }
 
-    /// The log's summary, as from a log store.
+    /// The log's summary, as a log store would return it.
     pub fn summary(&self) -> LogSummary {
         let mut summary = LogSummary::new(self.base.clone());
         self.entries.iter().for_each(|entry| {

@@ -13,12 +13,12 @@ pub type Parsed<T> = Result<T, String>;
 pub struct Args<'a>(pub ArgumentConsumer<'a>);
 
 impl Args<'_> {
-    /// The next positional argument. It must be given.
+    /// The next positional argument, which is required.
     pub fn text(&mut self) -> Parsed<String> {
         self.0.next_pos().map(str::to_owned).ok_or_else(|| "an argument is missing".to_owned())
     }
 
-    /// The next positional argument as a node. It must be given.
+    /// The next positional argument as a node id, which is required.
     pub fn node(&mut self) -> Parsed<NodeId> {
         number(&self.text()?).map(NodeId)
     }
@@ -37,12 +37,12 @@ impl Args<'_> {
         value.transpose()
     }
 
-    /// The value of `key=…`, which must be given.
+    /// The value of `key=…`, which is required.
     pub fn required<T: FromStr>(&mut self, key: &str) -> Parsed<T> {
         self.optional(key)?.ok_or_else(|| format!("{key}=… is missing"))
     }
 
-    /// The value of `key=index@term`, which must be given.
+    /// The value of `key=index@term`, which is required.
     pub fn position(&mut self, key: &str) -> Parsed<Position> {
         position(&self.required::<String>(key)?)
     }

@@ -1,4 +1,4 @@
-//! Tests the cluster of the golden scripts with random events.
+//! Drives the golden scripts' cluster with random events.
 //!
 //! A seed determines a cluster and its events: messages are dropped, duplicated and reordered,
 //! disks and state machines make progress at any time, processes crash and restart, and the
@@ -23,9 +23,9 @@ use crate::cluster::{Auto, Cluster, Outcome};
 
 /// The default number of seeds.
 const SEEDS: u64 = 300;
-/// Events of one seed before the faults end.
+/// The number of events per seed before faults stop.
 const EVENTS: u64 = 1_500;
-/// Events that are printed for a failed seed.
+/// The number of events printed for a failing seed.
 const SHOWN: usize = 40;
 /// Each of these strings must occur in the output of a run with the default number of seeds.
 /// Otherwise the random events have too little coverage.
@@ -52,7 +52,7 @@ struct FuzzCluster {
     requests: Vec<(Ticket, NodeId, u64)>,
     /// The number of commands proposed so far. Each one contains its number.
     commands: u64,
-    /// The output of the last events.
+    /// The output of the most recent events.
     last: VecDeque<String>,
     /// How often each text in [`EXPECTED_OUTPUT`] was seen.
     seen: [usize; EXPECTED_OUTPUT.len()],
@@ -138,7 +138,7 @@ impl Drop for FuzzCluster {
     }
 }
 
-/// The random numbers of a seed (SplitMix64).
+/// A seeded random number generator (SplitMix64).
 struct Rng(u64);
 
 impl Rng {
@@ -155,12 +155,12 @@ impl Rng {
         self.next() % end
     }
 
-    /// True with this chance, in percent.
+    /// True with this probability, in percent.
     fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 
-    /// One element of a list, which must not be empty.
+    /// A random element of a non-empty list.
     fn pick<T: Copy>(&mut self, list: &[T]) -> T {
         list[self.below(list.len() as u64) as usize]
     }

@@ -13,7 +13,7 @@ use crate::cluster::Outcome;
 
 impl FuzzCluster {
     /// Performs one random event on a random node. If the core has stopped the node permanently,
-    /// its process may end. A node that is down may start again.
+    /// its process may exit. A node that is down may restart.
     pub(super) fn random_event(&mut self) -> Outcome {
         let id = self.rng.pick(&self.ids);
         let node = &self.cluster.nodes[&id];
@@ -171,7 +171,7 @@ impl FuzzCluster {
         self.cluster.step(id, Event::ChangeMembership { ticket, change })
     }
 
-    /// Repeats an earlier report of finished work.
+    /// Repeats an earlier completion report.
     fn repeat_report(&mut self, id: NodeId) -> Outcome {
         let node = &self.cluster.nodes[&id];
         let Some(status) = node.status() else { return Ok(()) };
@@ -184,8 +184,8 @@ impl FuzzCluster {
         self.cluster.step_quietly(id, event)
     }
 
-    /// Ends a process, cuts or repairs links, or reports that a peer's process has exited. The
-    /// report may be wrong.
+    /// Kills a process, cuts or repairs links, or reports, possibly wrongly, that a peer's process
+    /// has exited.
     fn fault(&mut self, id: NodeId) -> Outcome {
         let peer = self.rng.pick(&self.ids);
         match self.rng.below(8) {
@@ -230,7 +230,7 @@ impl FuzzCluster {
         Ok(())
     }
 
-    /// Ends the processes that stopped permanently.
+    /// Terminates the processes that stopped permanently.
     pub(super) fn end_stopped(&mut self) -> Outcome {
         let has_stopped = |id: &NodeId| {
             let node = &self.cluster.nodes[id];

@@ -10,10 +10,10 @@ use crate::cluster::Outcome;
 /// The cluster is checked at this interval, and must be stable within [`MAX_CHECKS`] checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CHECKS: usize = 200;
-/// After this time without faults, earlier events have no more effect. That includes wrong reports
-/// about ended processes.
+/// After this long without faults, earlier events have no further effect, including false reports
+/// of exited processes.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
-/// After [`SETTLE_TIME`], no member may ask for votes during this time.
+/// After [`SETTLE_TIME`], no member may request votes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(6);
 
 impl FuzzCluster {
@@ -48,8 +48,8 @@ impl FuzzCluster {
         Err(format!("the cluster does not become stable: {missing}"))
     }
 
-    /// Checks that no member asks for votes any more. (A removed node may still ask, without
-    /// success, if it was down or disconnected while it was removed.)
+    /// Checks that no member requests votes any more. (A removed node may keep trying if it was
+    /// down or partitioned during its removal.)
     fn stay_stable(&mut self, membership: &Membership) -> Outcome {
         let end = self.cluster.now.after(SETTLE_TIME);
         self.cluster.elapse_until(end)?;

@@ -44,7 +44,7 @@ fn history() -> impl Strategy<Value = Vec<Membership>> {
     })
 }
 
-/// Whether there are a quorum of `old` and a quorum of `new` without a common node.
+/// Whether `old` and `new` have disjoint quorums.
 fn can_have_disjoint_quorums(old: &Membership, new: &Membership) -> bool {
     (0_u32..1 << 7).any(|set| {
         let inside = |id: NodeId| set & (1 << id.0) != 0;
@@ -69,7 +69,7 @@ proptest! {
             let (old, new) = (&pair[0], &pair[1]);
             new.assert_valid();
             prop_assert!(!new.voters.is_empty());
-            prop_assert!(new.removed.is_superset(&old.removed), "it forgets a removed id: {new}");
+            prop_assert!(new.removed.is_superset(&old.removed), "forgot a removed id: {new}");
             let gone = old.members.keys().filter(|id| !new.members.contains_key(id));
             for id in gone {
                 prop_assert!(new.removed.contains(id), "{id} is not recorded as removed");

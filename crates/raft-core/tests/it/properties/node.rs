@@ -70,7 +70,7 @@ impl NodeHarness {
         limits.catch_up_bytes = 2_500;
         let meta = SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
         let saved = Saved::bootstrap(meta.clone());
-        let raft = Raft::restore(config.clone(), saved.clone(), Time(0)).expect("a new node");
+        let raft = Raft::restore(config.clone(), saved.clone(), Time(0)).expect("restore new core");
         NodeHarness {
             raft,
             config,
@@ -131,7 +131,7 @@ impl NodeHarness {
             WriteOp::HardState(hard_state) => self.saved.hard_state = hard_state,
             WriteOp::Append(entries) => {
                 for entry in entries {
-                    log.append(&entry).expect("a core writes no broken log");
+                    log.append(&entry).expect("core writes a valid log");
                     self.entries.retain(|old| old.index < entry.index);
                     self.entries.push(entry);
                 }
@@ -172,7 +172,7 @@ impl NodeHarness {
             self.saved.applied = self.saved.snapshot;
         }
         self.raft = Raft::restore(self.config.clone(), self.saved.clone(), self.now)
-            .expect("what was written can be read");
+            .expect("restore core from disk");
     }
 
     /// Performs one event.
@@ -261,7 +261,8 @@ impl NodeHarness {
         }
     }
 
-    /// A number near `center` if `dice` is below 64, as it usually is. Otherwise `dice` itself.
+    /// A number near `center` if `dice` is below 64, which is the usual case; otherwise `dice`
+    /// itself.
     fn near(center: u64, dice: u64) -> u64 {
         if dice < 64 { center.saturating_add(dice % 5).saturating_sub(2) } else { dice }
     }

@@ -9,7 +9,7 @@ use raft_core::{
 
 use super::cases;
 
-/// A change to a log. Numbers are reduced to the possible range.
+/// A change to a log. Numbers are reduced to the valid range.
 #[derive(Clone, Debug)]
 enum Action {
     /// Appends `count` entries in a term that is higher by `raise`, perhaps with a membership
@@ -19,7 +19,7 @@ enum Action {
         raise: u8,
         membership: Option<u8>,
     },
-    /// Replaces the entries from an index in the log on.
+    /// Replaces the log's entries from an index onward.
     Replace {
         at: u8,
         raise: u8,
@@ -63,7 +63,7 @@ impl Model {
         self.entries.last().map_or(self.base.position, Entry::position)
     }
 
-    /// An index from the log's first one to the one after its last.
+    /// An index between the log's first index and one past its last.
     fn pick(&self, at: u8) -> u64 {
         self.base.position.index.0 + 1 + u64::from(at) % (self.entries.len() as u64 + 1)
     }
@@ -90,7 +90,7 @@ impl Model {
         let mut all = vec![(self.base.position.index, self.base.membership.clone())];
         for entry in self.entries.iter().filter(|entry| entry.kind == EntryKind::MEMBERSHIP) {
             let membership = Membership::decode(entry.format, &entry.payload);
-            all.push((entry.index, membership.expect("the test encoded it")));
+            all.push((entry.index, membership.expect("decode membership")));
         }
         all
     }
@@ -98,7 +98,7 @@ impl Model {
     fn membership_at(&self, index: Index) -> Membership {
         let all = self.memberships();
         let before = all.into_iter().rev().find(|(start, _)| *start <= index);
-        before.expect("the base is at or below").1
+        before.expect("the base has a membership").1
     }
 
     fn positions(&self) -> Vec<Position> {
@@ -122,7 +122,7 @@ fn perform(action: &Action, model: &mut Model, summary: &mut LogSummary) {
         Action::Replace { at, raise, membership } => {
             model.term += u64::from(*raise);
             let entry = model.make(model.pick(*at), *membership);
-            summary.append(&entry).expect("its term is the highest so far");
+            summary.append(&entry).expect("append entry with the highest term");
             model.append(entry);
         }
         Action::Truncate { at } => {
@@ -169,7 +169,7 @@ fn compare(model: &Model, summary: &LogSummary) -> Result<(), TestCaseError> {
         let tail = model.entries.iter().rev().take_while(fits).count() as u64;
         prop_assert_eq!(summary.before_last_bytes(bytes), Index(last - tail), "{} bytes", bytes);
     }
-    let current = model.memberships().pop().expect("the log has one at its base");
+    let current = model.memberships().pop().expect("the base has a membership");
     prop_assert_eq!(summary.membership_index(), current.0);
     prop_assert_eq!(summary.membership(), &current.1);
     Ok(())

@@ -1,4 +1,4 @@
-//! Tests of the fetch worker: reads of old entries, and transfers of snapshots.
+//! Tests of the fetch worker: reads of old entries, and snapshot transfers.
 
 mod slow_receivers;
 
@@ -270,7 +270,7 @@ fn after_an_invalid_chunk_the_snapshot_starts_at_its_first_chunk() {
     };
     assert_eq!(report(FetchItem::Header(SENDER, header.clone())), (0, Progress::Receiving));
     assert_eq!(report(chunk_item(0, 0)), (1, Progress::Receiving));
-    assert_eq!(report(chunk_item(1, 7)), (0, Progress::Failed), "it leaves a gap");
+    assert_eq!(report(chunk_item(1, 7)), (0, Progress::Failed), "the chunk leaves a gap");
     assert_eq!(report(FetchItem::Header(SENDER, header)), (0, Progress::Receiving));
 }
 

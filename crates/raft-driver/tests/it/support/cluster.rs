@@ -16,19 +16,19 @@ use super::disks::Disks;
 /// The network latency.
 const DELAY: Duration = Duration::from_millis(1);
 
-/// How many requests a node admits at the same time.
+/// The limit on concurrent requests per node.
 pub const ADMITTED_REQUESTS: u64 = 20;
 
 pub struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Links that lose all frames, as (from, to).
+    /// Links that drop all frames, as (from, to).
     pub cut_links: BTreeSet<(NodeId, NodeId)>,
     /// Workers that are not run, as if their disks hung.
     pub hanging_workers: BTreeSet<(NodeId, Worker)>,
     /// Nodes whose errors do not fail the test.
     pub may_fail: BTreeSet<NodeId>,
-    /// The responses, by the node that received the request and the number of the call.
+    /// The responses, keyed by the node that received the request and the call id.
     pub responses: BTreeMap<(NodeId, CallId), Result<Done<Reply>, RequestError>>,
     frames: VecDeque<InFlight>,
     random: Random,
@@ -55,7 +55,7 @@ struct InFlight {
 }
 
 impl Cluster {
-    /// Starts nodes 1 to `count`. The seed decides in which order the workers run.
+    /// Starts nodes 1 to `count`. The seed determines the order in which workers run.
     pub fn new(count: u64, seed: u64, limits: Limits) -> Cluster {
         println!("seed {seed}");
         let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters((1..=count).map(NodeId)));
@@ -92,7 +92,7 @@ impl Cluster {
         let mut config = DriverConfig { storage_id: Some(id.0), ..DriverConfig::new(raft) };
         config.limits.admitted_requests = ADMITTED_REQUESTS;
         let opened = Driver::open(&config, node.disks.open(), self.now);
-        node.driver = Some(opened.expect("the node starts").0);
+        node.driver = Some(opened.expect("start node").0);
         let own = node.incarnation;
         let peers: Vec<(NodeId, Incarnation)> =
             self.nodes.iter().map(|(id, node)| (*id, node.incarnation)).collect();
@@ -105,7 +105,7 @@ impl Cluster {
         }
     }
 
-    /// A node loses power. Its peers are notified that it is gone.
+    /// Cuts a node's power and notifies its peers that it is gone.
     pub fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.driver = None;
@@ -172,7 +172,7 @@ impl Cluster {
         }
     }
 
-    /// Runs for a time.
+    /// Runs for a duration.
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         self.run_until(|cluster| cluster.now >= end);
@@ -267,7 +267,7 @@ impl Cluster {
         let running = self.nodes.values().filter_map(|node| node.driver.as_ref());
         let timer = running.map(Driver::next_wakeup).min().unwrap_or(Time::NEVER);
         let next = frame.min(timer);
-        assert!(next > self.now && next < Time::NEVER, "time passes");
+        assert!(next > self.now && next < Time::NEVER, "time must advance");
         self.now = next;
     }
 }

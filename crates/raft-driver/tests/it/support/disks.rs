@@ -1,4 +1,4 @@
-//! The simulated disks of a node, which keep their contents over restarts.
+//! A node's simulated disks, whose contents survive restarts.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,9 +18,9 @@ pub struct Disks {
     pub log: MemoryLogDisk,
     pub state: MemoryDisk,
     pub snapshots: SimFiles,
-    /// The size of each group that the log has written, over all restarts.
+    /// The size of each group that the log has written, across restarts.
     pub groups: Groups,
-    /// Counts other calls of the log, over all restarts.
+    /// Counts other calls to the log, across restarts.
     pub counters: Arc<Mutex<LogCounters>>,
     bootstrap: SnapshotMeta,
 }
@@ -28,13 +28,13 @@ pub struct Disks {
 /// The number of writes in each group.
 pub type Groups = Arc<Mutex<Vec<usize>>>;
 
-/// Calls of a log and its reader.
+/// Calls to a log and its reader.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LogCounters {
     pub idle_calls: u64,
-    /// The last commit index that the log got.
+    /// The last commit index passed to the log.
     pub committed: Index,
-    /// Bytes of the entries that were read.
+    /// The total size of the entries read, in bytes.
     pub read_bytes: u64,
 }
 
@@ -53,7 +53,7 @@ impl Disks {
     /// Opens all stores.
     pub fn open(&self) -> Stores<Journal> {
         let log = self.open_log();
-        let state = MemoryState::open(&self.state, &SPACES).expect("the state opens");
+        let state = MemoryState::open(&self.state, &SPACES).expect("open state store");
         let machine = Journal::open(Arc::new(state), self.bootstrap.clone());
         Stores { log, machine, snapshots: self.open_snapshots() }
     }
@@ -65,10 +65,10 @@ impl Disks {
 
     pub fn open_snapshots(&self) -> Arc<dyn SnapshotStore> {
         let files = Arc::new(self.snapshots.clone());
-        Arc::new(FileSnapshots::open(files).expect("the snapshots open"))
+        Arc::new(FileSnapshots::open(files).expect("open snapshot store"))
     }
 
-    /// Damages all snapshots that the node has written itself.
+    /// Corrupts all snapshots that the node has written itself.
     pub fn damage_snapshots(&self) {
         let files = &self.snapshots;
         let own = files.list("").expect("list files");

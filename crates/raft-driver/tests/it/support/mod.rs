@@ -1,4 +1,4 @@
-//! Shared code of the driver tests: disks that survive restarts, and clusters.
+//! Shared by the driver tests: disks that survive restarts, and clusters.
 
 pub mod cluster;
 pub mod disks;

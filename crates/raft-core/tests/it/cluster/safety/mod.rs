@@ -21,7 +21,7 @@ use super::node::{LogView, State};
 /// What the checker sees of one node.
 pub struct View<'a> {
     pub id: NodeId,
-    /// The number of starts of its process.
+    /// How many times its process was started.
     pub boots: u64,
     /// The status of its core; `None` while it is down.
     pub core: Option<CoreStatus>,
@@ -56,7 +56,7 @@ pub struct Checker {
     commits: BTreeMap<(NodeId, u64), Index>,
     /// The last observed log of each term's leader.
     leader_logs: BTreeMap<Term, LogView>,
-    /// The membership that the cluster began with.
+    /// The cluster's initial membership.
     initial_members: Option<Membership>,
     /// The last committed index when each read began.
     reads: BTreeMap<Ticket, Index>,

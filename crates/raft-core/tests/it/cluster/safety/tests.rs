@@ -53,7 +53,7 @@ fn node(id: u64, term: u64, entries: &[Entry]) -> TestNode {
 }
 
 impl TestNode {
-    /// Makes it the leader, with its own vote.
+    /// Makes the node a leader that voted for itself.
     fn leads(mut self) -> TestNode {
         self.core.as_mut().expect("node is running").role = RoleName::Leader;
         let id = self.id;
@@ -88,8 +88,8 @@ fn observe(checker: &mut Checker, nodes: &[TestNode]) -> Outcome {
     checker.observe(&views)
 }
 
-/// The last of these states must break a property, and the error must begin with `error`. The
-/// states before it must break no property.
+/// The last state must violate a property, with an error that starts with `error`. The earlier
+/// states must violate none.
 #[track_caller]
 fn breaks(error: &str, states: &[&[TestNode]]) {
     let mut checker = Checker::default();
@@ -299,8 +299,8 @@ fn a_log_that_began_with_an_empty_membership_is_valid() {
         .expect("nothing is broken");
 }
 
-/// The checker must reject this message of `sender`, with an error that begins with `error`. It has
-/// seen `leader` before.
+/// After observing `leader`, the checker must reject this message from `sender` with an error that
+/// starts with `error`.
 #[track_caller]
 fn rejects(error: &str, sender: &TestNode, leader: Option<TestNode>, term: u64, body: Body) {
     let mut checker = Checker::default();
@@ -377,7 +377,7 @@ fn a_read_that_misses_what_was_committed() {
         .expect("nothing is broken");
     checker.read_begins(Ticket(7));
     checker.read_begins(Ticket(8));
-    checker.response(Ticket(7), &Reply::ReadAt(Index(1))).expect("it sees entry 1");
+    checker.response(Ticket(7), &Reply::ReadAt(Index(1))).expect("read sees entry 1");
     let what = checker.response(Ticket(8), &Reply::ReadAt(Index(0))).expect_err("stale");
     assert!(what.starts_with("stale read"), "unexpected error: {what:?}");
     assert!(checker.has_response(Ticket(7)) && !checker.has_response(Ticket(9)));
@@ -387,6 +387,6 @@ fn a_read_that_misses_what_was_committed() {
 fn a_request_with_two_responses() {
     let mut checker = Checker::default();
     checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect("first response");
-    let what = checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect_err("the second");
+    let what = checker.response(Ticket(1), &Reply::ReadAt(Index(1))).expect_err("second response");
     assert!(what.starts_with("second response"), "unexpected error: {what:?}");
 }
