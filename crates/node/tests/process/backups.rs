@@ -17,10 +17,10 @@ use super::harness::{
 };
 
 const KEYS: u64 = 100_000;
-/// This many of the keys are changed often.
+/// The number of frequently updated keys.
 const HOT_KEYS: u64 = 20;
 
-/// Follows docs/migration.md from its beginning to its end.
+/// Follows docs/migration.md from start to finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_data_move_from_etcd_to_balsa_and_back() {
     let etcd = etcd_tools().join("etcd");
@@ -46,7 +46,7 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     assert!(contents(&cluster, 1, compacted).await == expected, "from the data directory");
     mirror(&mut cluster, guide.commands.remove(0)).await;
 
-    // The restored history can be continued and compacted.
+    // The restored history can be extended and compacted.
     let compacted = write_history(&cluster, 2).await;
     let expected = contents(&cluster, 0, compacted).await;
     let revision = cluster.revision(0).await;
@@ -70,7 +70,7 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     assert_eq!(guide.commands.len(), 0, "all commands have run");
     start(&mut cluster, &etcd, "back").await;
     assert!(contents(&cluster, 2, compacted).await == expected, "back in etcd");
-    // bbolt can also change the trees, down to empty ones.
+    // bbolt can also modify the trees, and even empty them.
     let (key, range_end) = ("\0".into(), "\0".into());
     let deletion = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
     cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("it is done");
@@ -106,7 +106,7 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
     assert_eq!(keys.count(), record.acknowledged());
 
-    // A directory that was restored for a single member must not start with a list of three.
+    // A directory restored for one member must not start with a three-member list.
     stop(&mut cluster);
     succeed(&directory, "balsa restore db --name n1 --data-dir alone1");
     use_dirs(&mut cluster, &balsa(), "alone");
@@ -114,7 +114,7 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("it ends").code(), Some(1));
     assert!(cluster.log(0).contains("was restored for the member n1 of n1=http://localhost:2380"));
 
-    // The third member gets other data.
+    // The third member gets different data.
     let members = (0..3).map(|node| format!("n{}={}", node + 1, cluster.peer_url(node)));
     let members = members.collect::<Vec<_>>().join(",");
     for (number, flags) in [(1, ""), (2, ""), (3, "--bump-revision 1 --mark-compacted")] {
@@ -127,7 +127,7 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     cluster.kill_node(2);
     cluster.ready(STEP_TIMEOUT).await.expect("the others serve");
 
-    // It is replaced by a member that begins empty.
+    // Replace it with an empty member.
     let (mut connection, url) = (cluster.connection(0), cluster.peer_url(2));
     let members = connection.members(CALL_TIMEOUT).await.expect("a list");
     let third = members.iter().find(|member| member.name == "n3").expect("it is a member").id;
@@ -148,7 +148,7 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanwhile() {
     let mut cluster = TestCluster::start(3, &[]).await;
-    // More than fits into the buffers of a connection.
+    // More data than the connection's buffers hold.
     for number in 0..30 {
         let put = wire::PutRequest {
             key: key(number),
@@ -212,7 +212,7 @@ async fn incomplete_sources_and_used_directories_are_rejected() {
     reject("balsa restore db --data-dir n1", "it is not empty");
     assert!(!directory.join("default.balsa").exists());
 
-    // After a failed restore, a node must not begin with an empty store.
+    // After a failed restore, a node must not start with an empty store.
     reject("balsa restore short --skip-hash-check", "truncated to 32768 of");
     reject(
         "timeout 60 balsa --listen-peer-urls http://127.0.0.1:0 --listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://a:1",
@@ -230,7 +230,7 @@ struct Guide {
 }
 
 impl Guide {
-    /// Replaces the addresses by those of a cluster.
+    /// Substitutes the cluster's addresses into the commands.
     fn new(cluster: &TestCluster) -> Guide {
         let mut text = include_str!("../../../../docs/migration.md").to_owned();
         for (node, endpoint) in cluster.endpoints().iter().enumerate() {
@@ -244,8 +244,8 @@ impl Guide {
         Guide { commands: commands.collect(), directory: cluster.directory().to_owned() }
     }
 
-    /// Runs the next command for this many members. The number of a member is appended to the
-    /// names of the directories.
+    /// Runs the next command once for each member, appending the member's number to the directory
+    /// names.
     fn run_next(&mut self, members: usize, etcd_dir: &str, balsa_dir: &str) {
         let command = self.commands.remove(0);
         for number in 1..=members {
@@ -259,7 +259,7 @@ impl Guide {
     }
 }
 
-/// Runs the command for a mirror until a new node has all keys.
+/// Runs the mirror command until a new node has all keys.
 async fn mirror(cluster: &mut TestCluster, command: String) {
     let endpoint = format!("{}:2379", bench::process::loopback());
     let _target = SingleNode::start(&balsa(), &endpoint).await;
@@ -277,7 +277,7 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
     copied.expect("they are copied");
 }
 
-/// A shell that finds the programs of Balsa and etcd.
+/// A shell with the Balsa and etcd binaries on its `PATH`.
 fn shell(directory: &Path, script: &str) -> Command {
     let kvctl = testkit::binaries::kvctl();
     let programs = kvctl.parent().expect("kvctl is in the same directory as balsa");
@@ -305,7 +305,7 @@ pub fn stop(cluster: &mut TestCluster) {
     }
 }
 
-/// Sets the program and the data directories for the next start.
+/// Sets the binary and the data directories for the next start.
 pub fn use_dirs(cluster: &mut TestCluster, program: &Path, name: &str) {
     for node in 0..cluster.size() {
         let data_dir = cluster.directory().join(format!("{name}{}", node + 1));
@@ -347,8 +347,8 @@ async fn write_keys(cluster: &TestCluster, keys: u64) {
     }
 }
 
-/// Writes random changes with three new leases, and revokes one of them. Compacts at a deletion in
-/// their middle, and returns that revision.
+/// Writes random changes with three new leases, and revokes one of the leases. Compacts at a
+/// deletion midway through, and returns that revision.
 async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
     let mut rng = Random::new(seed);
     let mut leases = LeaseClient::new(connect(&cluster.endpoints()[0]).await);
@@ -380,13 +380,13 @@ async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
     compacted
 }
 
-/// What a member has. The first range and the events determine each key at each revision.
+/// A member's data. The first range and the events determine every key at every revision.
 #[derive(PartialEq)]
 struct Contents {
     /// Counts and keys: all keys at some revisions, and the first ones at each revision.
     ranges: Vec<(i64, Vec<KeyValue>)>,
     latest: Vec<KeyValue>,
-    /// All changes that are not compacted, with the previous versions.
+    /// All uncompacted events, with the previous key-values.
     events: Vec<Event>,
     /// The id, the TTL and the keys of each lease.
     leases: Vec<(i64, i64, Vec<Bytes>)>,

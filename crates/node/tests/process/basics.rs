@@ -32,8 +32,8 @@ async fn three_nodes_elect_one_leader() {
     assert!(ids.contains(&leader.0), "the leader is one of them");
 }
 
-/// Every node must accept writes. Directly after the answer, linearizable reads on all nodes
-/// must return the write, and serializable reads on the node that answered.
+/// Every node must accept writes. Right after the response, the write must be visible to
+/// linearizable reads on all nodes, and to serializable reads on the node that responded.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_accepts_writes_and_serves_reads() {
     let mut cluster = TestCluster::start(3, &[]).await;

@@ -9,12 +9,12 @@ use testkit::Random;
 
 use super::harness::{CALL_TIMEOUT, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 
-/// The number of values in the snapshot, and their size. They cannot be compressed.
+/// The number and size of the incompressible values in the snapshot.
 const VALUES: usize = 256;
 const VALUE_BYTES: usize = 1 << 20;
 
-/// How many bytes arrive before the connection breaks, and for how long it is broken. In this
-/// time the sender tries to reconnect many times.
+/// How many bytes arrive before the connection breaks, and how long it stays down. The sender
+/// retries many times during the outage.
 const ENOUGH_BYTES: u64 = 16 << 20;
 const OUTAGE: Duration = Duration::from_secs(3);
 
@@ -34,7 +34,7 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
     };
     cluster.kill_node(stopped);
     write_large_values(&cluster, leader, VALUES).await;
-    // These are more entries than a log keeps, so the stopped node will need a snapshot.
+    // This is more entries than the log retains, so the stopped node will need a snapshot.
     let load = Load::start("after", &[cluster.endpoints().swap_remove(other)], 32);
     load.wait_for_writes(8_000).await;
     let record = load.stop().await;
@@ -62,8 +62,8 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
 
     let sent = cluster.metric(leader, SENT).await - sent_before;
     println!("{arrived} bytes of {whole} arrived before the break; {sent} were sent in all");
-    // If the transfer began anew, `whole + arrived` bytes would be sent. Only the chunks in
-    // flight at the break may be sent twice.
+    // A transfer that restarted from scratch would send `whole + arrived` bytes. Only the chunks in
+    // flight when the connection broke may be sent twice.
     assert!(
         sent < whole as f64 + arrived as f64 * 0.75,
         "{sent} bytes were sent, {arrived} had arrived before the break"
@@ -84,7 +84,7 @@ pub async fn write_large_values(cluster: &TestCluster, leader: usize, values: us
     }
 }
 
-/// The size of all files in a directory. Files that are deleted meanwhile count as 0.
+/// The total size of the files in a directory. Files deleted concurrently count as 0.
 fn bytes_in(directory: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
     let bytes = |entry: fs::DirEntry| match entry.metadata() {

@@ -7,20 +7,19 @@ use super::broken_streams::write_large_values;
 use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 use super::installations::{INSTALLED, PausedInstallation};
 
-/// How often all members take a snapshot, in entries.
+/// The snapshot interval of all members, in entries.
 const SNAPSHOT_COUNT: &str = "5000";
 
-/// How many writes the stopped member misses: so many that the others purge their logs.
+/// How many writes the stopped member misses: enough for the others to purge their logs.
 const MISSED_WRITES: usize = 10_000;
 
-/// How many values of 1 MiB the snapshot has.
+/// The number of 1 MiB values in the snapshot.
 const VALUES: usize = 32;
 
-/// The bandwidth for the snapshot. With it, the whole snapshot would take more than two minutes.
+/// The bandwidth limit, at which the whole snapshot would take more than two minutes.
 const BYTES_PER_SECOND: u64 = 250_000;
 
-/// A step of catching up. During the step, clients write at least `writes` times and for at
-/// least `time`.
+/// One phase of catching up. Clients make at least `writes` writes, for at least `time`.
 struct Step {
     writes: usize,
     time: Duration,
@@ -35,8 +34,8 @@ async fn a_member_catches_up_however_long_its_snapshot_takes() {
     catch_up(transfer, installation).await;
 }
 
-/// The same with 350,000 writes. With 5,000 writes a second, this takes more than a minute; the
-/// test prints the rate.
+/// The same with 350,000 writes, which take over a minute at 5,000 writes per second. The test
+/// prints the rate.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes; run by `make test-long`"]
 async fn a_member_catches_up_under_five_thousand_writes_a_second() {
@@ -71,7 +70,7 @@ async fn catch_up(transfer: Step, installation: Step) {
     write_during("installation", &load, &installation).await;
     pause.release();
 
-    // A node is ready when it answers a linearizable read, so it has caught up.
+    // A node is ready once it serves a linearizable read, which means that it has caught up.
     cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("it catches up while others write");
     assert_eq!(load.failed(), 0, "writes go on while a node catches up");
     assert_eq!(cluster.metric(stopped, INSTALLED).await, 1.0, "snapshots were installed");

@@ -1,5 +1,5 @@
-//! Tests that members compare their data: they find the member whose data are damaged, and raise no
-//! alarm for sound members.
+//! Tests the corruption check: it detects a member with corrupt data, and raises no alarm for
+//! healthy members.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use tonic::Code;
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
 use super::installations::{INSTALLED, write_missed_entries};
 
-/// The space of the state with the latest versions of all keys.
+/// The keyspace that holds the latest version of each key.
 const LATEST: Keyspace = Keyspace(1);
 
-/// The log message after each comparison while the cluster runs.
+/// Logged after each corruption check in a running cluster.
 const COMPARED: &str = "finished peer corruption check";
 
-/// How often a test looks for that message.
+/// How often a test polls for that message.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Changes a value in the state of a node that does not run, in a way that no checksum detects.
+/// Corrupts a value in a stopped node's state, in a way that no checksum detects.
 fn damage(data_dir: &Path) {
     let directory = data_dir.join("state");
     let files = OsFiles::new(&directory).expect("there is a state");
@@ -64,7 +64,7 @@ async fn damage_follower(cluster: &mut TestCluster) -> (usize, i64) {
     (follower, revision)
 }
 
-/// Waits until the damaged member has the alarm. Then all members must reject writes.
+/// Waits until the alarm is raised for the damaged member. All members must then reject writes.
 async fn assert_alarm(cluster: &mut TestCluster, damaged: usize) {
     cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("the node serves");
     let expected = [(cluster.id(damaged).await, AlarmType::Corrupt as i32)];
@@ -113,7 +113,7 @@ async fn a_damaged_member_does_not_start() {
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("found data inconsistency with peers"), "{log}");
 
-    // The others are the majority, so they start.
+    // The others form a quorum, so they start.
     let sound = cluster.wait_leader().await;
     cluster.process(sound).stop(STEP_TIMEOUT).expect("it stops");
     cluster.process(sound).start().expect("the process starts");
@@ -123,7 +123,7 @@ async fn a_damaged_member_does_not_start() {
     assert_eq!(cluster.connection(sound).alarms(CALL_TIMEOUT).await.expect("they are read"), []);
 }
 
-/// Waits until the members were compared once more, with hashes of this many members.
+/// Waits for one more corruption check that compares the hashes of this many members.
 async fn wait_for_comparison(cluster: &TestCluster, compared: usize) {
     let compared = format!("\"compared\":{compared}");
     let count = |cluster: &TestCluster| {
@@ -137,8 +137,8 @@ async fn wait_for_comparison(cluster: &TestCluster, compared: usize) {
     }
 }
 
-/// Members are compared all the time while clients write, the history is compacted, a member is
-/// dead, and it installs a snapshot.
+/// Corruption checks run continuously while clients write, the history is compacted, and a member
+/// goes down and then installs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn sound_members_have_no_alarm() {
     let args = [

@@ -87,8 +87,8 @@ async fn no_write_is_lost_when_ten_leaders_are_killed() {
     cluster.verify(&record).await;
 }
 
-/// The leader is paused, and another node becomes the leader. When the old leader resumes, it
-/// must follow, and replace the entries that only it has.
+/// The leader is paused, and another node is elected. When the old leader resumes, it must step
+/// down and overwrite its unreplicated entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_is_replaced_and_then_follows() {
     let mut cluster = TestCluster::start(3, &[]).await;

@@ -1,7 +1,7 @@
-//! Tests of members that find each other by SRV records, or through a discovery service.
+//! Tests of member discovery through SRV records or a discovery service.
 //!
-//! The tests of SRV records run in a network namespace, so that their name server can bind port 53.
-//! Each process gets a mount namespace in which `/etc/resolv.conf` names that server.
+//! The SRV tests run in a network namespace, so that their name server can bind port 53. Each
+//! process gets a mount namespace in which `/etc/resolv.conf` points to that server.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -22,14 +22,14 @@ use super::harness::{
     CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools, namespaces,
 };
 
-/// The domain of the name server. All hosts in it have the address of the cluster.
+/// The name server's domain. Every host in it resolves to the cluster's address.
 const DOMAIN: &str = "balsa.test";
 /// The keys of the token `t` in a discovery service.
 const REGISTRY: &str = "/_etcd/registry/t";
-/// The types of DNS records.
+/// DNS record types.
 const A: u16 = 1;
 const SRV: u16 = 33;
-/// The name server answers with SERVFAIL for a name whose record has this port.
+/// The name server responds with SERVFAIL for a name whose record has this port.
 const FAILS: u16 = 0;
 
 #[cfg(feature = "rocksdb")]
@@ -68,7 +68,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     // A joining node asks any member, and exits if none of them has applied the change.
     let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
     assert_eq!(known.len(), 4);
-    // It is first started as an initial member by mistake, while no member can tell it so.
+    // The node is first started as an initial member by mistake, with no member up to reject it.
     (0..3).for_each(|node| cluster.kill_node(node));
     cluster.add_flags(joined, "--initial-cluster-state=new");
     expect_stop_at(&mut cluster, joined, "node opened").await;
@@ -78,7 +78,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     cluster.process(joined).start().expect("the node starts");
     expect_one_cluster(&mut cluster, 4).await;
 
-    // The members still need the addresses of the hosts.
+    // The members still need to resolve the hosts.
     dns.records.lock().expect("no panic").clear();
     cluster.kill().expect("all nodes can be killed");
     cluster.start().expect("the nodes start");
@@ -119,7 +119,7 @@ async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
     let flags = ["--initial-cluster=", "--discovery-token=t", &endpoints];
     let mut cluster = TestCluster::unstarted(4, &flags, &[]);
 
-    // A node waits for the service, and then for the others. A signal stops it in both cases.
+    // A node waits for the service, then for its peers. A signal must stop it in both phases.
     expect_stop_at(&mut cluster, 0, "retry connecting to discovery service").await;
     let service = SingleNode::start(&balsa(), &endpoint).await;
     expect_rejection(&mut cluster, 0, "size key not found");
@@ -198,7 +198,7 @@ async fn members_with_mutual_tls_find_each_other_by_srv_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_uses_a_service_with_mutual_tls() {
-    // The first node is the service, and the second one founds another cluster.
+    // The first node is the discovery service, and the second bootstraps another cluster.
     let mut cluster = TestCluster::unstarted(2, &[], &[]);
     cluster.use_mutual_tls();
     cluster.add_flags(0, &format!("--initial-cluster=n1={}", cluster.tls_peer_url(0)));
@@ -226,7 +226,7 @@ fn expect_rejection(cluster: &mut TestCluster, node: usize, why: &str) {
     assert!(status.code() == Some(1) && log.contains(why), "{status}, expected {why:?}:\n{log}");
 }
 
-/// Starts a node, and stops it when it has logged this text.
+/// Starts a node, and stops it once it has logged this text.
 async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
     cluster.process(node).start().expect("the node starts");
     cluster.wait_for_log(node, &[text]).await;
@@ -234,8 +234,8 @@ async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
     assert!(status.success(), "{status} after {text:?}");
 }
 
-/// Waits until the first three nodes list `count` members with their own names, and checks that
-/// they are one cluster.
+/// Waits until the first three nodes list `count` members by name, and checks that they form one
+/// cluster.
 async fn expect_one_cluster(cluster: &mut TestCluster, count: usize) {
     let expected: BTreeSet<String> = (1..=count).map(|number| format!("n{number}")).collect();
     for node in 0..3 {
@@ -263,7 +263,7 @@ fn peer_port(node: usize) -> u16 {
 /// An SRV record: its name, its host and its port.
 type Record = (String, String, u16);
 
-/// A name server at the address of a cluster. It ends when it is dropped.
+/// A name server on the cluster's address. Stops when dropped.
 struct NameServer {
     records: Arc<Mutex<Vec<Record>>>,
     resolv_conf: PathBuf,
@@ -283,7 +283,7 @@ impl NameServer {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query).await {
                 let answer = answer(&query[..length], ip, &served.lock().expect("no panic"));
-                // The program that asked may have ended.
+                // The querying process may have exited.
                 let _ = socket.send_to(&answer, from).await;
             }
         });
@@ -296,14 +296,14 @@ impl NameServer {
         self.records.lock().expect("no panic").push(record);
     }
 
-    /// Lets a node use this server from its next start.
+    /// Makes a node use this server from its next start.
     fn serve(&self, cluster: &mut TestCluster, node: usize) {
         let spec = cluster.process(node).spec_mut();
         spec.args = [self.unshare_args(&spec.program), spec.args.clone()].concat();
         spec.program = "unshare".into();
     }
 
-    /// The arguments with which `unshare` runs a program that uses this server.
+    /// The `unshare` arguments that run a binary with this name server.
     fn unshare_args(&self, program: &Path) -> Vec<OsString> {
         let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
         let args = vec![self.resolv_conf.clone().into(), program.into()];
@@ -311,7 +311,7 @@ impl NameServer {
     }
 }
 
-/// The answer to a query with one question (RFC 1035, section 4.1).
+/// Builds the response to a query with one question (RFC 1035, section 4.1).
 fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
     const HEADER_BYTES: usize = 12;
     let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
@@ -337,12 +337,12 @@ fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
     };
     let fails = records.iter().any(|record| record.0 == name && record.2 == FAILS);
     let (flags, found) = if fails { (0x8582, Vec::new()) } else { (0x8580, found) };
-    // The id, the flags of an authoritative answer, and the four counts.
+    // The id, the flags of an authoritative response, and the four counts.
     let id = u16::from_be_bytes([query[0], query[1]]);
     let mut answer = [id, flags, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
     answer.extend(&query[HEADER_BYTES..at + 5]);
     for data in found {
-        // A pointer to the question's name, the type, the class, no time to live, and the length.
+        // A pointer to the question's name, the type, the class, a TTL of 0, and the length.
         answer.extend([0xc00c, kind, 1, 0, 0, data.len() as u16].map(u16::to_be_bytes).concat());
         answer.extend(data);
     }

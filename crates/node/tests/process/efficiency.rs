@@ -1,4 +1,4 @@
-//! Tests that syncs are shared by many writes, that followers serve reads, and that large reads
+//! Tests that writes share syncs (group commit), that followers serve reads, and that large reads
 //! do not disturb the leader.
 
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ const MANY_KEYS: usize = 1_000_000;
 /// How many keys one transaction writes: etcd's limit.
 const KEYS_AT_ONCE: usize = 128;
 
-/// How many transactions run at the same time while the keys are written.
+/// The number of concurrent transactions that write the keys.
 const WRITERS: usize = 16;
 
-/// For how long the large reads are repeated.
+/// How long the large reads are repeated.
 const READING_LASTS: Duration = Duration::from_secs(30);
 
 /// Writes that arrive during a sync must share the next one.
@@ -67,8 +67,7 @@ async fn followers_serve_linearizable_reads_from_their_own_store() {
     assert_eq!(cluster.metric(leader, RANGES).await - leader_before, 0.0, "the leader read too");
 }
 
-/// Two clients read a million keys repeatedly. The leader must stay the leader, and no write
-/// may fail.
+/// Two clients repeatedly read a million keys. The leader must not change, and no write may fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_reads_cause_no_election_and_no_failed_write() {
     let _alone = run_alone();

@@ -22,27 +22,26 @@ use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, peak_memory, run_a
 /// The size of one value in bytes.
 const VALUE_BYTES: usize = 1 << 20;
 
-/// A number of keys above the limit of one command, and one below it.
+/// Key counts above and below the per-command limit.
 const KEYS: usize = MAX_TOUCHED_BYTES as usize / VALUE_BYTES + 12;
 const ALLOWED_KEYS: usize = KEYS - 20;
 
-/// How many values one command may write again. A put with `ignore_value` does this.
+/// How many values one command may rewrite, as a put with `ignore_value` does.
 const ALLOWED_REWRITES: usize = MAX_REWRITTEN_BYTES as usize / VALUE_BYTES - 1;
 
-/// Numbers of keys with empty values, above and below the limit of one command. Each key also
-/// counts with the bytes of its history.
+/// Counts of keys with empty values, above and below the per-command limit. Each key is also
+/// charged for the bytes of its history.
 const SMALL_KEYS: usize = (MAX_TOUCHED_BYTES / CHANGED_ROW_OVERHEAD) as usize;
 const ALLOWED_SMALL_KEYS: usize = SMALL_KEYS / 3 * 2;
 
-/// The memory of the store for its cache and buffers, in bytes.
+/// The memory for the store's cache and buffers, in bytes.
 const STORE_BYTES: u64 = 768 << 20;
 
-/// The largest memory of a node, in bytes. The keys and values of a command are in memory up to
-/// three times: as read, as history, and in the batch for the store.
+/// A node's memory limit, in bytes. A command's keys and values are in memory up to three times: as
+/// read, as history, and in the write batch.
 const MAX_MEMORY_BYTES: u64 = 3 * MAX_TOUCHED_BYTES + STORE_BYTES;
 
-/// The codes for a request that is not done, and for one that is done but has too large an
-/// answer.
+/// The codes for a rejected request, and for one that was executed but whose response is too large.
 const REJECTED: Option<Code> = Some(Code::InvalidArgument);
 const UNANSWERED: Option<Code> = Some(Code::ResourceExhausted);
 
@@ -57,8 +56,7 @@ async fn expensive_small_requests_use_limited_memory_with_many_small_keys() {
     send_expensive_requests(SMALL_KEYS).await;
 }
 
-/// Sends all expensive requests. No node may exceed the memory limit, also not in a start after
-/// a crash.
+/// Sends all expensive requests. No node may exceed the memory limit, even during crash recovery.
 async fn send_expensive_requests(small_keys: usize) {
     let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -127,7 +125,7 @@ async fn send_expensive_requests(small_keys: usize) {
     assert_bounded(&cluster);
 }
 
-/// The largest memory of each node so far, in MiB.
+/// Each node's peak memory so far, in MiB.
 fn peaks(cluster: &TestCluster) -> Vec<u64> {
     cluster.pids().into_iter().map(|pid| peak_memory(pid) >> 20).collect()
 }
@@ -145,7 +143,7 @@ fn small_key(number: usize) -> Bytes {
     format!("s{number:07}").into()
 }
 
-/// Expensive transactions of some hundred or thousand bytes, each with the expected error.
+/// Expensive transactions of hundreds to thousands of bytes, each with the expected error.
 fn transactions() -> Vec<(&'static str, TxnRequest, Option<Code>)> {
     let all = || RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
     let not_written = put("not written".into(), "x");
@@ -197,14 +195,14 @@ fn txn(steps: Vec<Request>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-/// A transaction with one step for each key. The steps are in nested transactions, because one
-/// list may have only 128.
+/// A transaction with one operation per key. The operations are nested, because a list is limited
+/// to 128.
 fn nested(keys: Range<usize>, step: impl Fn(usize) -> Request) -> TxnRequest {
     let steps: Vec<Request> = keys.map(step).collect();
     txn(steps.chunks(60).map(|steps| Request::RequestTxn(txn(steps.to_vec()))).collect())
 }
 
-/// Activates the largest allowed number of alarms.
+/// Raises the maximum number of alarms.
 async fn raise_alarms(endpoint: &str) {
     let channel = MaintenanceClient::connect(format!("http://{endpoint}")).await;
     let mut maintenance = channel.expect("the node listens");

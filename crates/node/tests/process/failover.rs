@@ -1,4 +1,4 @@
-//! Tests of how long writes fail after the leader is killed, stopped, paused or cut off.
+//! Tests of how long writes are unavailable after the leader is killed, stopped, paused or cut off.
 
 use std::time::{Duration, Instant};
 
@@ -14,20 +14,20 @@ const STOPS: usize = if FULL_SUITE { 10 } else { 3 };
 /// How many leaders are paused, and how many are cut off.
 const PAUSES_AND_CUTS: usize = 3;
 
-/// How long a client waits for one write.
+/// The client timeout for one write.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Limits for the times without a write after a kill: for the longest, and for the median.
+/// Limits for the longest and the median write gap after a kill.
 const MAX_AFTER_KILL: Duration = Duration::from_millis(500);
 const MEDIAN_AFTER_KILL: Duration = Duration::from_millis(200);
 
-/// Limits for the longest time without a write after a normal stop, after the leader is paused
-/// or cut off, and when its disk hangs.
+/// Limits for the longest write gap after a graceful stop, after the leader is paused or cut off,
+/// and when its disk hangs.
 const MAX_AFTER_STOP: Duration = Duration::from_millis(100);
 const MAX_AFTER_PAUSE_OR_CUT: Duration = Duration::from_secs(2);
 const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
-/// For how long a follower cannot connect to the leader.
+/// How long a follower is unable to connect to the leader.
 const REJECTED_FOR: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,7 +160,7 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     cluster.verify(&record).await;
 }
 
-/// The disk of the leader hangs. Another node must become the leader.
+/// The leader's disk hangs. Another node must take over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
     let _alone = run_alone();

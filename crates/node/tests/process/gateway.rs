@@ -1,5 +1,5 @@
-//! Tests that the API as JSON over HTTP is that of etcd. The same requests are sent to new nodes of
-//! etcd and of Balsa. Status, headers and JSON must be equal.
+//! Tests that the JSON gateway matches etcd's. The same requests are sent to fresh etcd and Balsa
+//! nodes. Status, headers and JSON must be equal.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ const HEADERS: [&str; 4] = [
     "access-control-allow-headers",
 ];
 
-/// Requests with `POST`: the path, other headers, and the body.
+/// `POST` requests: the path, extra headers, and the body.
 const POSTS: &[(&str, &str, &str)] = &[
     // Writes and reads.
     ("/v3/kv/put", "", r#"{"key":"Zm9v","value":"YmFy"}"#),
@@ -75,7 +75,7 @@ const POSTS: &[(&str, &str, &str)] = &[
     ("/v3/kv/range", "Grpc-Metadata-Hasleader: true\r\n", r#"{"key":"Zm9v"}"#),
 ];
 
-/// Bodies that are not valid. The messages differ, since Go has its own for errors in JSON.
+/// Invalid bodies. The messages differ, because Go words its JSON errors differently.
 const BROKEN: &[&str] = &[
     "{",
     "}",
@@ -97,7 +97,7 @@ const BROKEN: &[&str] = &[
     "{\"range_end\":null,\"rangeEnd\":\"Zm9v\"}",
 ];
 
-/// An answer of a node.
+/// A node's response.
 #[derive(Debug, PartialEq)]
 struct Answer {
     status: u16,
@@ -142,7 +142,7 @@ async fn json_requests_are_answered_as_by_etcd() {
     );
 }
 
-/// All requests as text. With HTTP/1.0, the body is not in chunks.
+/// All requests as text. HTTP/1.0 avoids chunked bodies.
 fn requests() -> Vec<String> {
     let post = |path: &str, headers: &str, body: &str| {
         format!("POST {path} HTTP/1.0\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len())
@@ -150,7 +150,7 @@ fn requests() -> Vec<String> {
     let mut requests: Vec<String> =
         POSTS.iter().map(|(path, headers, body)| post(path, headers, body)).collect();
     requests.extend(BROKEN.iter().map(|body| post("/v3/kv/range", "", body)));
-    // The answer to GET shows whether a path exists. Some paths also exist below `/v3/kv/`.
+    // The response to GET shows whether a path exists. Some paths also exist under `/v3/kv/`.
     for path in paths() {
         let path_below_kv = path.replacen("/v3/", "/v3/kv/", 1);
         requests.push(format!("GET {path} HTTP/1.0\r\n\r\n"));
@@ -164,7 +164,7 @@ fn requests() -> Vec<String> {
     requests
 }
 
-/// The paths in the table of the gateway.
+/// The paths in the gateway's routing table.
 fn paths() -> Vec<&'static str> {
     let source = include_str!("../../../etcd-api/src/gateway/mod.rs");
     let rows = source.lines().filter(|line| line.starts_with("    (\"/v3/"));
@@ -201,7 +201,7 @@ async fn ask(endpoint: &str, request: &str) -> Answer {
     }
 }
 
-/// Removes what may differ: the term, and the messages of errors in JSON.
+/// Removes what may differ: the term, and the messages of JSON errors.
 fn without_differences(mut values: Vec<Value>, is_broken: bool) -> Vec<Value> {
     for value in &mut values {
         if let Some(header) = value.get_mut("header").and_then(Value::as_object_mut) {

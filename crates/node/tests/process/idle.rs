@@ -1,5 +1,5 @@
-//! Tests of what careless clients cost a node: idle connections, answers that are never read,
-//! and canceled calls.
+//! Tests of what careless clients cost a node: idle connections, unread responses, and canceled
+//! calls.
 
 use std::fs;
 use std::future::poll_fn;
@@ -20,18 +20,18 @@ use tower_service::Service;
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, memory, run_alone};
 
-/// The number of idle connections, and how many are opened at the same time.
+/// The number of idle connections, and how many are opened concurrently.
 const IDLE_CONNECTIONS: usize = 10_000;
 const AT_ONCE: usize = 200;
 /// The memory that one idle connection may use in the node, in bytes.
 const MAX_IDLE_BYTES: u64 = 64 << 10;
 
-/// The size of a large answer: the number of keys, and the bytes of each value.
+/// The size of a large response: the number of keys, and the bytes of each value.
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 32 << 10;
-/// How many times it is requested. All answers together have 3 GB.
+/// How many times the large response is requested: 3 GB in total.
 const UNREAD_ANSWERS: usize = 500;
-/// The memory that all unread answers may use in the node, in bytes.
+/// The memory that all unread responses may use in the node, in bytes.
 const MAX_UNREAD_BYTES: u64 = 384 << 20;
 
 /// The number of canceled calls, the bytes that half of them write, and the longest timeout of
@@ -83,8 +83,8 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
     cluster.verify(&record).await;
 }
 
-/// A client sends many requests and never reads the answers. The node must reject it at some
-/// point, and still serve other clients.
+/// A client sends many requests and never reads the responses. The node must eventually reject its
+/// requests, and keep serving other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_never_reads_its_answers_is_rejected() {
     let _alone = run_alone();
@@ -132,7 +132,7 @@ async fn a_client_that_never_reads_its_answers_is_rejected() {
     cluster.verify(&record).await;
 }
 
-/// A node must free the memory of canceled calls, with and without a majority.
+/// A node must free the memory of canceled calls, with and without a quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_calls_free_their_memory() {
     let seed = 23;
@@ -174,7 +174,7 @@ async fn connect_idle(endpoint: String) -> TcpStream {
     stream
 }
 
-/// Sends a request and does not read the answer. The answer stays open until it is dropped.
+/// Sends a request without reading the response, which stays open until dropped.
 async fn request_without_reading(
     mut channel: Channel,
     request: RangeRequest,
@@ -223,7 +223,7 @@ async fn cancel_calls(endpoint: &str, calls: usize, random: &mut Random) {
     running.join_all().await;
 }
 
-/// Waits until a node has no open requests.
+/// Waits until a node has no requests in flight.
 async fn wait_for_no_open_requests(cluster: &TestCluster, node: usize) {
     for gauge in
         ["balsa_open_requests", "balsa_open_request_bytes", "etcd_server_proposals_pending"]

@@ -20,29 +20,29 @@ use super::harness::{CALL_TIMEOUT, Load, TestCluster};
 /// The number of invalid requests to each port.
 const INVALID_REQUESTS: u64 = 10_000;
 
-/// How many are sent at the same time.
+/// How many are sent concurrently.
 const AT_ONCE: usize = 32;
 
-/// The largest number of random bytes, and of flipped bits in a request.
+/// The maximum number of random bytes, and of flipped bits in a request.
 const MAX_RANDOM_BYTES: u64 = 2048;
 const MAX_FLIPS: u64 = 8;
 
-/// How long a test waits for an answer to an invalid request, and how long a client must be
-/// silent until its request counts as complete.
+/// How long to wait for the response to an invalid request, and how long a client must be silent
+/// before its request counts as complete.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// How many bytes the memory of the node may grow.
+/// The allowed growth of the node's memory, in bytes.
 const MAX_GROWN_BYTES: f64 = 128e6;
 
-/// Sends invalid requests to the port for clients.
+/// Sends invalid requests to the client port.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_of_clients_are_rejected_and_counted() {
     let put = record_client_request().await;
     send_invalid_to_leader(11, &put, Port::Client).await;
 }
 
-/// Sends invalid requests to the port for peers.
+/// Sends invalid requests to the peer port.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_of_peers_are_rejected_and_counted() {
     let forward = record_peer_request().await;
@@ -120,7 +120,7 @@ fn damage(request: &[u8], random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// Sends bytes and waits shortly for an answer.
+/// Sends bytes and waits briefly for a response.
 async fn send(address: Arc<str>, bytes: Vec<u8>) {
     let mut stream = TcpStream::connect(&*address).await.expect("the port is served");
     // Writing fails if the node closes the connection early.
@@ -134,7 +134,7 @@ async fn send(address: Arc<str>, bytes: Vec<u8>) {
 async fn record_client_request() -> Vec<u8> {
     record_request("value", |address| async move {
         let put = PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() };
-        // The server never answers.
+        // The server never responds.
         let _ = Connection::new(&address.to_string()).put(put, CALL_TIMEOUT).await;
     })
     .await
@@ -164,14 +164,14 @@ async fn record_peer_request() -> Vec<u8> {
         let requests = messages.map(|message| wire::LaneRequest { message: Some(message) });
         let url = format!("http://{address}");
         let mut peer = PeerClient::connect(url).await.expect("the listener takes it");
-        // The server never answers.
+        // The server never responds.
         let _ = peer.open_lane(tonic::codegen::tokio_stream::iter(requests)).await;
     })
     .await
 }
 
-/// Records the bytes that `send` sends to a server that never answers. The last part of them
-/// must contain `end`.
+/// Records the bytes that `send` sends to a server that never responds. Their tail must contain
+/// `end`.
 async fn record_request<S>(end: &str, send: impl FnOnce(SocketAddr) -> S) -> Vec<u8>
 where
     S: Future<Output = ()> + Send + 'static,

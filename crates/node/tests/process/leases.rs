@@ -1,4 +1,4 @@
-//! Tests that leases neither end early nor stay for ever, whatever happens to their leaders.
+//! Tests that leases neither expire early nor live forever, whatever happens to the leader.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,25 +28,25 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many leases one client keeps alive.
 const LEASES_OF_CLIENT: i64 = 500;
 
-/// The keys of a lease that is not renewed.
+/// The number of keys attached to an unrenewed lease.
 const KEYS: usize = 10;
 
 /// How many keys one transaction writes: etcd's limit.
 const KEYS_AT_ONCE: usize = 128;
 
-/// How often the test looks for the keys of a lease.
+/// How often the test polls for a lease's keys.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What happens to a leader.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
-    /// It is killed.
+    /// SIGKILL.
     Kill,
-    /// It gets SIGTERM.
+    /// SIGTERM.
     Stop,
-    /// It is paused until a lease has expired that was granted before.
+    /// Paused until a previously granted lease has expired.
     Pause,
-    /// It transfers its leadership.
+    /// A leader transfer.
     Transfer,
 }
 
@@ -55,11 +55,11 @@ struct Plan {
     kept: i64,
     /// The TTL of all leases.
     ttl: Duration,
-    /// What happens to the leaders, one after the other.
+    /// What happens to each successive leader.
     losses: &'static [Loss],
-    /// How long the test lasts at least.
+    /// The minimum duration of the test.
     time: Duration,
-    /// How much later than necessary a lease may end.
+    /// How late a lease may expire.
     delay: Duration,
 }
 
@@ -89,8 +89,8 @@ async fn a_hundred_thousand_leases_survive_five_leaders() {
     replace_leaders(&plan).await;
 }
 
-/// Keeps many leases alive while leaders are lost. Each time, one more lease is granted and not
-/// renewed. Only these may expire, and they must expire in time.
+/// Keeps many leases alive across leader changes. Each round also grants one lease that is never
+/// renewed. Only those leases may expire, and they must expire on time.
 async fn replace_leaders(plan: &Plan) {
     let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -111,7 +111,7 @@ async fn replace_leaders(plan: &Plan) {
     check_deletions(endpoint, &expired).await;
 }
 
-/// Grants a lease that is not renewed, replaces the leader, and waits for the end of the lease.
+/// Grants a lease that is never renewed, replaces the leader, and waits for the lease to expire.
 async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Loss>) {
     let leader = cluster.wait_leader().await;
     let other = cluster.others(leader)[0];
@@ -130,7 +130,7 @@ async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Lo
             }
             Loss::Pause => {
                 process.pause().expect("it can be paused");
-                // The leader reads this request when the lease has expired.
+                // The leader reads this request only after the lease has expired.
                 renewal = Some(tokio::spawn(renew(lazy(&old), id..id + 1)));
             }
             Loss::Transfer => {
@@ -161,8 +161,8 @@ async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Lo
     }
 }
 
-/// The watch of a client that connects afterwards must return the deletions of these expired
-/// leases and no others, those of each lease in one revision.
+/// A watch opened afterwards must return the deletions for exactly these expired leases, in one
+/// revision per lease.
 async fn check_deletions(endpoint: &str, expired: &[i64]) {
     let request = WatchCreateRequest {
         key: "\0".into(),
@@ -186,7 +186,7 @@ async fn check_deletions(endpoint: &str, expired: &[i64]) {
     }
 }
 
-/// The prefix of the keys of a lease that is not renewed.
+/// The key prefix of an unrenewed lease.
 fn prefix(id: i64) -> String {
     format!("expired{id}/")
 }
@@ -198,7 +198,7 @@ pub struct LeaseClients {
 }
 
 impl LeaseClients {
-    /// Grants leases with the ids from 1 on, at all members. Their clients begin immediately.
+    /// Grants leases with ids from 1, across all members. Their keep-alives start immediately.
     pub async fn start(endpoints: &[String], count: i64, ttl: Duration) -> LeaseClients {
         let channels: Vec<Channel> = endpoints.iter().map(|endpoint| lazy(endpoint)).collect();
         let (mut clients, renewals) = (JoinSet::new(), Arc::default());
@@ -217,7 +217,7 @@ impl LeaseClients {
         LeaseClients { clients, renewals }
     }
 
-    /// Checks that no lease has ended so far.
+    /// Checks that no lease has expired so far.
     pub fn check(&mut self) {
         assert!(self.clients.try_join_next().is_none(), "a client has lost a lease");
     }
@@ -227,8 +227,8 @@ impl LeaseClients {
     }
 }
 
-/// Renews leases three times in their TTL, as etcd's Go client does. If a member does not answer,
-/// the next one is used.
+/// Renews leases three times per TTL, as etcd's Go client does. Fails over to the next member if
+/// one does not respond.
 async fn keep(
     channels: Vec<Channel>,
     mut member: usize,
@@ -297,7 +297,7 @@ pub async fn count_keys(endpoint: &str, prefix: &str) -> i64 {
     Connection::new(endpoint).range(range, STEP_TIMEOUT).await.expect("the read is answered").count
 }
 
-/// A connection that is opened at the first call, and again after it broke.
+/// A channel that connects on first use, and reconnects after a failure.
 fn lazy(endpoint: &str) -> Channel {
     Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL").connect_lazy()
 }

@@ -1,10 +1,10 @@
 //! Tests that reads and writes are linearizable (Herlihy and Wing, 1990) while nodes and links
 //! fail.
 //!
-//! Every answer has a revision, and the revisions give an order of all calls. The first check
-//! is whether the times and values of the calls agree with this order. The second check is that
-//! of the simulator: it ignores revisions, includes the writes without an answer, and searches
-//! for a valid order.
+//! Every response carries a revision, and the revisions order all calls. The first check verifies
+//! that the times and values of the calls agree with this order. The second is the simulator's
+//! checker: it ignores revisions, includes the writes that got no response, and searches for a
+//! valid order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ const TEST_LASTS: Duration = Duration::from_secs(if FULL_SUITE { 60 } else { 10 
 const CLIENTS: u64 = 8;
 const KEYS: u64 = 4;
 
-/// How long a client waits for an answer.
+/// How long a client waits for a response.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long each fault lasts, and the time between two faults.
 const FAULT_LASTS: Duration = Duration::from_millis(1_500);
 const BETWEEN_FAULTS: Duration = Duration::from_millis(500);
 
-/// A call with an answer.
+/// A completed call.
 #[derive(Clone, Debug)]
 struct Call {
     key: u64,
@@ -100,8 +100,8 @@ async fn inject_fault(cluster: &mut TestCluster, network: &Network, number: usiz
     cluster.start_all().await;
 }
 
-/// Writes and reads keys until `must_stop` is set. Returns the calls with an answer, and the
-/// writes without one.
+/// Writes and reads keys until `must_stop` is set. Returns the completed calls, and the writes that
+/// got no response.
 async fn use_keys(
     client: u64,
     mut connections: Vec<Connection>,
@@ -132,8 +132,7 @@ async fn use_keys(
             }
             None => {
                 node += 1;
-                // A write without an answer may still be done. A read without an answer does
-                // not matter.
+                // A write without a response may still take effect. Such a read does not matter.
                 let put = value.map(|value| Action::Write(Some(value)));
                 let began = micros(began);
                 unanswered.extend(put.map(|action| Operation { key, began, ended: None, action }));
@@ -175,10 +174,10 @@ async fn get(connection: &mut Connection, key: Bytes) -> Option<(i64, Done)> {
     Some((answer.header?.revision, Done::Got(found)))
 }
 
-/// Checks that the order of revisions is a valid order: each call takes effect between its
-/// begin and its end, and each read returns the last write.
+/// Checks that revision order is a valid linearization: each call takes effect between its start
+/// and its end, and each read returns the last write.
 fn check(calls: &[Call]) -> Result<(), String> {
-    // The value that each revision wrote, as far as an answer shows it.
+    // The value that each revision wrote, where a response reveals it.
     let mut written: BTreeMap<(u64, i64), u64> = BTreeMap::new();
     let mut revisions: BTreeMap<i64, &Call> = BTreeMap::new();
     for call in calls {

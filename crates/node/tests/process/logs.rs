@@ -2,7 +2,7 @@
 
 use super::harness::{CALL_TIMEOUT, TestCluster};
 
-/// A leader that steps down must log the reason: a transfer, a lost quorum or a later term. All
+/// A leader that steps down must log the reason: a transfer, a lost quorum or a higher term. All
 /// log lines must name members by the ids that `member list` shows, because other commands need
 /// these ids.
 #[tokio::test(flavor = "multi_thread")]

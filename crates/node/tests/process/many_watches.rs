@@ -1,4 +1,4 @@
-//! Tests of 10,000 watches of one member: their events, their cost, and the end of the member.
+//! Tests of 10,000 watches on one member: their events, their cost, and the member's shutdown.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,16 +26,16 @@ const CONNECTIONS: usize = 2;
 /// How many streams they share: few, as with etcd's Go client, or one for each watch.
 const STREAMS: [usize; 2] = [CONNECTIONS, WATCHES];
 
-/// How many writes begin in a second.
+/// Writes started per second.
 const RATE: u32 = 1_000;
 
-/// How many consecutive writes have the same prefix. They run at the same time.
+/// How many consecutive writes share a prefix. They run concurrently.
 const SAME_PREFIX: usize = 5;
 
-/// The largest allowed factor between the p99 of writes with and without watches.
+/// The maximum ratio of the write p99 with watches to the p99 without them.
 const P99_FACTOR: f64 = 1.5;
 
-/// The largest part of the CPU time of a write that a watch of all keys may add.
+/// The maximum fraction that a watch on all keys may add to the CPU time of a write.
 const ADDED_CPU: f64 = 0.1;
 
 /// The watches of one stream and the revisions of their events.
@@ -85,7 +85,7 @@ async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Dura
         assert_eq!(wrong, None, "the watch and the revisions of its events");
         assert_eq!(events.len(), writes.events.len(), "watches with events");
         watched.extend(writes.latencies);
-        // Otherwise the end of the watches would delay the next writes without them.
+        // Otherwise tearing down the watches would delay the next round's baseline writes.
         cluster.wait_for_metric(leader, "etcd_debugging_mvcc_watcher_total", 0.0).await;
     }
     let result = [alone, watched].map(p99);
@@ -97,7 +97,7 @@ async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Dura
     result
 }
 
-/// Opens the watches. They are distributed over the streams, and these over the connections.
+/// Opens the watches, spread over the streams, which are spread over the connections.
 async fn open(endpoint: &str, streams: usize) -> Vec<Watches> {
     let mut opening = JoinSet::new();
     let mut channels = Vec::new();
@@ -141,7 +141,7 @@ async fn read(mut watches: Watches, mut end: watch::Receiver<i64>) -> Events {
                 continue;
             }
         };
-        // An answer for all watches: all events up to this revision were returned.
+        // A progress notification: all events up to this revision have been delivered.
         let Ok(watch) = usize::try_from(answer.watch_id - 1) else {
             if answer.header.expect("it has one").revision >= *end.borrow() {
                 return events;
@@ -167,7 +167,7 @@ fn key(watch: usize) -> String {
 struct Writes {
     /// The expected events.
     events: Events,
-    /// From the time at which each write should begin.
+    /// Measured from each write's scheduled start.
     latencies: Vec<Duration>,
 }
 
@@ -177,7 +177,7 @@ impl Writes {
     }
 }
 
-/// Begins [`RATE`] writes a second for some time, however long they take.
+/// Starts [`RATE`] writes per second for `time`, regardless of their latency (open loop).
 async fn write(connection: &Connection, time: Duration) -> Writes {
     let pause = Duration::from_secs(1) / RATE;
     let mut begins = tokio::time::interval(pause);
@@ -222,8 +222,8 @@ async fn a_member_with_ten_thousand_watches_stops_within_a_second() {
     stop_with_watches(Duration::from_secs(1)).await;
 }
 
-/// Stops a member with many watches. Within the limit it must end, and each client must get an error
-/// that makes it continue at another member.
+/// Stops a member with many watches. It must exit within the limit, and each client must get an
+/// error that makes it fail over.
 async fn stop_with_watches(limit: Duration) {
     let _alone = run_alone();
     for streams in STREAMS {
@@ -258,7 +258,7 @@ async fn a_watch_of_all_keys_adds_little_cpu_time() {
     assert!(added <= ADDED_CPU, "{:.1} % more CPU time", 100.0 * added);
 }
 
-/// Returns the added part of the CPU time.
+/// Returns the added CPU time as a fraction.
 async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
     let _alone = run_alone();
     // Many short rounds, so that snapshots and changes of the machine's speed hit both sides alike.

@@ -53,8 +53,8 @@ async fn all_members_are_replaced_under_load() {
     cluster.verify(&record).await;
 }
 
-/// A removed member must stop, also if it was down when it was removed. It must also stop after
-/// each later start, and must not disturb the others.
+/// A removed member must stop, even if it was down when it was removed. It must also stop after
+/// every later start, and must not disturb the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_member_stops_now_and_after_each_start() {
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -124,9 +124,9 @@ async fn a_lost_directory_is_replaced_by_another_member() {
     }
 }
 
-/// Two of three members are lost. With `ETCD_FORCE_NEW_CLUSTER`, the third one becomes a
-/// cluster of one member and keeps its data. A lost member that starts again must stop, and new
-/// members can be added.
+/// Two of three members are lost. With `ETCD_FORCE_NEW_CLUSTER`, the third becomes a single-member
+/// cluster and keeps its data. A lost member that comes back must stop, and new members can be
+/// added.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_member_makes_a_new_cluster() {
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -208,7 +208,7 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
         .expect("the leader records it");
 }
 
-/// Adds a member, waits until it is a voter and serves, and then lets clients use it.
+/// Adds a member, waits until it is a voter and ready, and then moves clients onto it.
 async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, is_learner: bool) {
     let node = cluster.join(members);
     let via = members[0];
@@ -241,14 +241,15 @@ async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, 
             .await
             .expect("the learner catches up");
     }
-    // A promoted learner runs already. Then this only waits until it serves linearizable reads.
+    // A promoted learner is already running; this then only waits until it serves linearizable
+    // reads.
     cluster.start_node(node).await;
     members.push(node);
     load.move_to(&endpoints(cluster, members)).await;
     load.wait_for_more_writes(500).await;
 }
 
-/// Lets clients use other members, removes this one, and waits until it stops.
+/// Moves clients off a member, removes it, and waits until it stops.
 async fn shrink(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, node: usize) {
     let id = cluster.id(node).await;
     members.retain(|member| *member != node);
@@ -266,8 +267,8 @@ fn endpoints(cluster: &TestCluster, members: &[usize]) -> Vec<String> {
 }
 
 impl TestCluster {
-    /// Adds a member through the node `via`. Repeats this while the cluster answers that it is
-    /// unhealthy: a member that has just started may not be connected yet.
+    /// Adds a member through node `via`. Retries while the cluster reports that it is unhealthy: a
+    /// member that has just started may not be connected yet.
     async fn add(&mut self, via: usize, url: &str, is_learner: bool) -> u64 {
         let mut connection = self.connection(via);
         let added = self.until("a member is added", STEP_TIMEOUT, async |_| {
@@ -276,8 +277,7 @@ impl TestCluster {
         expect_success(added.await)
     }
 
-    /// Removes a member through the node `via`, with the same repetition as
-    /// [`TestCluster::add`].
+    /// Removes a member through node `via`, retrying like [`TestCluster::add`].
     async fn remove(&mut self, via: usize, id: u64) {
         let mut connection = self.connection(via);
         let removed = self.until("a member is removed", STEP_TIMEOUT, async |_| {
@@ -287,7 +287,7 @@ impl TestCluster {
     }
 }
 
-/// Returns `None` if the cluster is unhealthy, and any other answer unchanged.
+/// Returns `None` if the cluster is unhealthy, and any other result unchanged.
 fn retry_if_unhealthy<T>(answer: Result<T, Status>) -> Result<Option<Result<T, Status>>, Status> {
     match answer {
         Err(status)

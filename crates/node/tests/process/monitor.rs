@@ -1,4 +1,4 @@
-//! Tests that any member describes all of them, also while one is down.
+//! Tests that any member reports the status of all members, even while one is down.
 
 use bench::client::Connection;
 use proto::balsa::monitor::v1::member_status::Role;

@@ -1,8 +1,8 @@
-//! Tests that the alerts and the dashboard for etcd work with Balsa.
+//! Tests that etcd's alerts and dashboard work with Balsa.
 //!
-//! They come from the monitoring mixin in etcd's repository (`contrib/mixin`, version 3.7),
-//! which kube-prometheus installs. Here each alert is a function of the metrics at the begin
-//! and at the end of a time window.
+//! They come from the monitoring mixin in etcd's repository (`contrib/mixin`, version 3.7), which
+//! kube-prometheus installs. Here each alert is a function of the metrics at the start and end of a
+//! time window.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -56,9 +56,8 @@ const FAILURES: [&str; 7] = [
 /// An alert: its name, and whether it fires.
 type Alert = (&'static str, fn(&Window) -> bool);
 
-/// The alerts of the mixin. If it has two alerts with one name, this is the one with the lower
-/// limit. `etcdInsufficientMembers` is left out, because it only checks that nodes have
-/// metrics.
+/// The mixin's alerts. Of two alerts with the same name, this has the one with the lower threshold.
+/// `etcdInsufficientMembers` is omitted, because it only checks that nodes have metrics.
 const ALERTS: [Alert; 12] = [
     ("etcdMembersDown", |window| {
         let to_each = window.growth("etcd_network_peer_sent_failures_total", &["To"], |_| true);
@@ -108,8 +107,8 @@ const ALERTS: [Alert; 12] = [
     }),
 ];
 
-/// An alert is only sent if its condition holds for minutes. So each condition must only be false
-/// in at least one window. A slow disk for a moment does not matter.
+/// An alert fires only if its condition holds for minutes, so each condition need only be false in
+/// one window. A briefly slow disk does not matter.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
     let mut cluster = TestCluster::start(3, &["--metrics", "extensive"]).await;
@@ -194,7 +193,7 @@ fn total(samples: &Samples, name: &str) -> f64 {
     samples.get(name).map_or(0.0, |series| series.values().sum())
 }
 
-/// The metrics of a node at the begin and at the end of a time window.
+/// A node's metrics at the start and end of a time window.
 struct Window {
     before: Samples,
     after: Samples,
@@ -213,12 +212,12 @@ impl Window {
         self.series(name).values().sum()
     }
 
-    /// By how much this sum has grown in the window.
+    /// The increase of that sum over the window.
     fn grown(&self, name: &str) -> f64 {
         self.now(name) - total(&self.before, name)
     }
 
-    /// The growth of a metric, summed over the series with the same values of the labels `by`.
+    /// The increase of a metric, summed by the labels in `by`.
     fn growth(
         &self,
         name: &str,
@@ -234,9 +233,8 @@ impl Window {
         sums
     }
 
-    /// The 99th percentile of the values that were added to a histogram in the window, as the
-    /// upper limit of a bucket. If there are several series, the highest one. 0 if there are no
-    /// values.
+    /// The p99 of a histogram's observations in the window, as a bucket's upper bound. Returns the
+    /// highest of several series, and 0 if there are no observations.
     fn p99(&self, name: &str, keep: impl Fn(&Labels) -> bool) -> f64 {
         let name = format!("{name}_bucket");
         let labels = self.series(&name).keys().flat_map(BTreeMap::keys);

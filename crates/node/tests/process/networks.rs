@@ -1,7 +1,7 @@
-//! Tests with links that are slow, flap or damage data.
+//! Tests with links that are slow, flap or corrupt data.
 //!
-//! In most of these tests the leader can always reach a majority. So there must be no election,
-//! and the term must stay the same.
+//! In most of these tests the leader can always reach a quorum, so there must be no election and
+//! the term must not change.
 
 use std::time::{Duration, Instant};
 
@@ -16,15 +16,15 @@ const BYTES_PER_SECOND: u64 = 200_000;
 /// How long a link is bad.
 const FAULT_LASTS: Duration = Duration::from_secs(20);
 
-/// The shortest time for which a flapping link is up or down, and the largest random addition
-/// to it. Together they can exceed an election timeout.
+/// The minimum time that a flapping link stays up or down, and the maximum jitter added to it.
+/// Together they can exceed an election timeout.
 const FLAP: Duration = Duration::from_millis(100);
 const FLAP_MORE_MS: u64 = 1_400;
 
-/// One of this many relayed pieces is damaged.
+/// One in this many relayed chunks is corrupted.
 const FLIPS_ONE_IN: u64 = 200;
 
-/// The test runs until the nodes have found this many damaged messages.
+/// The test runs until the nodes have detected this many corrupt messages.
 const MIN_DAMAGED: f64 = 20.0;
 
 /// A follower with slow links must not disturb the others, and must catch up when its links are
@@ -56,7 +56,7 @@ async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
     cluster.verify(&record).await;
 }
 
-/// All links of the leader are slow. Writes are slow, too, but the leader must stay the leader.
+/// All of the leader's links are slow. Writes are slow too, but the leader must not change.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_slow_links_stays_the_leader() {
     let mut cluster = TestCluster::start(3, &[]).await;
@@ -120,8 +120,8 @@ async fn sleep_randomly(random: &mut Random) {
     tokio::time::sleep(FLAP + Duration::from_millis(random.below(FLAP_MORE_MS))).await;
 }
 
-/// All links flip random bits. The nodes must notice, count and repeat damaged messages, and
-/// have the same data in the end.
+/// All links flip random bits. The nodes must detect, count and resend corrupt messages, and end up
+/// with the same data.
 #[tokio::test(flavor = "multi_thread")]
 async fn links_that_flip_bits_do_not_damage_data() {
     let mut cluster = TestCluster::start(3, &[]).await;

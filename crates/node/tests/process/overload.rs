@@ -1,9 +1,8 @@
-//! Tests with more clients than the nodes can serve. The nodes must reject the excess requests
-//! and serve the others as fast as before.
+//! Tests with more clients than the nodes can serve. The nodes must reject the excess requests and
+//! serve the others as fast as before.
 //!
-//! In reality the clients would run on other machines. So their threads have a low priority and
-//! leave the processors to the nodes. All phases write the same keys, whatever the number of
-//! clients.
+//! In production the clients would run on other machines, so their threads have a low priority and
+//! leave the CPU to the nodes. All phases write the same keys, whatever the number of clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,16 +18,14 @@ use super::harness::{
     CALL_TIMEOUT, Link, Network, TestCluster, lower_priority, peak_memory, run_alone,
 };
 
-/// The number of clients for the best throughput, and for an overload. Each client has its own
-/// connection.
+/// The client counts for peak throughput and for overload. Each client has its own connection.
 const NORMAL_CLIENTS: usize = 200;
 const OVERLOAD_CLIENTS: usize = 2_000;
 
 /// The number of keys.
 const KEYS: usize = OVERLOAD_CLIENTS;
 
-/// The size of one value in bytes. The writes of all clients together are twice as large as a
-/// node admits.
+/// The size of one value in bytes. Together, the clients' writes are twice what a node admits.
 const VALUE_BYTES: usize = 32 << 10;
 
 /// How long the normal throughput is measured, before and after the overload.
@@ -40,43 +37,42 @@ const REJECTION: &str = "etcdserver: too many requests";
 /// The error of a client after the timeout [`CALL_TIMEOUT`].
 const CLIENT_TIMED_OUT: &str = "no response within";
 
-/// How long a client waits after a rejection.
+/// A client's backoff after a rejection.
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(500);
 
-/// The number of probe clients. They measure how long the node needs for a rejection.
+/// The number of probe clients, which measure the latency of rejections.
 const PROBES: usize = 64;
 
-/// How long a probe client waits after a rejection.
+/// A probe client's backoff after a rejection.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The bandwidth of slow links between the nodes, in bytes per second. It is so low that the
-/// processors are not fully used.
+/// The bandwidth of slow peer links, in bytes per second: low enough to leave the CPU partly idle.
 const SLOW_LINK_BANDWIDTH: u64 = 12 << 20;
 
-/// The smallest allowed throughput during the overload, as a part of the normal one.
+/// The minimum throughput under overload, as a fraction of normal throughput.
 const MIN_THROUGHPUT: f64 = 0.8;
-/// The same if the clients use the processors of the nodes. How much they use depends on the
-/// machine, so the limit is low; a node that collapses would still be far below it.
+/// The same when the clients compete with the nodes for CPU. Their share depends on the machine, so
+/// the limit is low; a node that collapses would still be far below it.
 const MIN_THROUGHPUT_BUSY: f64 = 0.25;
 
 /// The test needs at least this many rejections.
 const MIN_REJECTIONS: usize = 20;
 
-/// The longest time of 99 percent of the rejections.
+/// The limit for the p99 latency of rejections.
 const REJECTED_WITHIN: Duration = Duration::from_millis(100);
 
-/// The largest memory of a node, in bytes.
+/// A node's memory limit, in bytes.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
-/// How many times the test is repeated if the nodes were too slow. Other programs can make the
-/// nodes slower but never faster, so one good result is enough.
+/// The number of attempts if the nodes are too slow. Other processes can slow the nodes down but
+/// never speed them up, so one good result is enough.
 const ATTEMPTS: usize = 3;
 
 /// The results of all writes in one phase.
 #[derive(Default)]
 struct Outcome {
     done: u64,
-    /// The time of each rejection.
+    /// The latency of each rejection.
     rejected: Vec<Duration>,
     /// The errors that are not rejections.
     other_errors: Vec<String>,
@@ -85,9 +81,9 @@ struct Outcome {
 /// What limits the throughput of the nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bottleneck {
-    /// The links between them. Their processors have idle time.
+    /// The peer links. The CPU is partly idle.
     Links,
-    /// The processors, which they share with 2,000 clients.
+    /// The CPU, which the nodes share with 2,000 clients.
     Processors,
 }
 
@@ -97,22 +93,22 @@ async fn with_slow_links_excess_requests_are_rejected_at_once() {
     overload(Bottleneck::Links, Duration::from_secs(20)).await;
 }
 
-/// With busy processors, the nodes must reject excess requests and still serve the others. The
-/// time of an answer is not checked, because the clients wait for a processor, too.
+/// With a saturated CPU, the nodes must reject excess requests and still serve the others. Latency
+/// is not checked, because the clients wait for the CPU too.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_busy_processors_excess_requests_are_rejected() {
     overload(Bottleneck::Processors, Duration::from_secs(20)).await;
 }
 
-/// As the first test, but longer, to notice memory that grows slowly.
+/// Like the first test, but long enough to detect slow memory growth.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes; run by `make test-long`"]
 async fn excess_requests_are_rejected_at_once_for_two_minutes() {
     overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }
 
-/// Overloads a cluster. The leader and the throughput must stay, memory must be limited, and
-/// rejections must be fast.
+/// Overloads a cluster. The leader must not change, throughput must hold, memory must stay bounded,
+/// and rejections must be fast.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
     let _alone = run_alone();
     let mut failures = Vec::new();
@@ -126,10 +122,10 @@ async fn overload(bottleneck: Bottleneck, duration: Duration) {
     panic!("the nodes were too slow in all of {ATTEMPTS} attempts: {failures:?}");
 }
 
-/// One attempt. Conditions that do not depend on the speed of the machine are asserted.
+/// One attempt. Asserts the conditions that do not depend on the machine's speed.
 ///
-/// The time of rejections is measured by probe clients with their own thread. The other clients
-/// share threads and wait for each other, so their times say nothing about the nodes.
+/// Rejection latency is measured by probe clients on a dedicated thread. The other clients share
+/// threads and wait for each other, so their latencies say nothing about the nodes.
 ///
 /// # Errors
 ///
@@ -164,9 +160,9 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     let after = normal_throughput().await;
     let best = match bottleneck {
         Bottleneck::Links => before.max(after),
-        // After the overload, RocksDB compacts the files that were written during it. This uses
-        // the processors, so the nodes are slower than before. During the overload, the mean of
-        // both is possible.
+        // After the overload, RocksDB compacts the files written during it. This takes CPU, so the
+        // nodes are slower than before. The mean of both rates is what they can sustain during the
+        // overload.
         Bottleneck::Processors => (before + after) / 2.0,
     };
     let memory: Vec<u64> = cluster.pids().into_iter().map(peak_memory).collect();
@@ -210,13 +206,13 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     Ok(())
 }
 
-/// The median, the 90th and the 99th percentile.
+/// Returns p50, p90 and p99.
 fn quantiles(times: &mut [Duration]) -> [Duration; 3] {
     times.sort_unstable();
     [50, 90, 99].map(|part| times.get(times.len() * part / 100).copied().unwrap_or_default())
 }
 
-/// A few clients with their own thread, which measure the time of rejections.
+/// Clients on a dedicated thread that measure the latency of rejections.
 struct ProbeClients {
     must_stop: Arc<AtomicBool>,
     thread: JoinHandle<Outcome>,
@@ -240,7 +236,7 @@ impl ProbeClients {
     }
 }
 
-/// Lets clients write for `duration`.
+/// Runs writing clients for `duration`.
 async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
     let endpoint = endpoint.to_owned();
     let clients_thread = thread::spawn(move || {
@@ -269,7 +265,7 @@ async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
         .expect("it does not panic")
 }
 
-/// Lets clients write until `must_stop` is set.
+/// Runs writing clients until `must_stop` is set.
 async fn write_until(
     must_stop: Arc<AtomicBool>,
     endpoint: &str,

@@ -1,5 +1,5 @@
-//! Tests that the health pages are equal to those of etcd. The same requests are sent to nodes
-//! of etcd and of Balsa. Status, headers and body must be equal.
+//! Tests that the health endpoints match etcd's. The same requests are sent to etcd and Balsa
+//! nodes. Status, headers and body must be equal.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,12 +25,12 @@ const HEADERS: [&str; 5] = [
 const CHECKS: [&str; 5] =
     ["data_corruption", "serializable_read", "linearizable_read", "non_learner", "nope"];
 
-/// An answer of a node.
+/// A node's response.
 #[derive(Debug, PartialEq, Eq)]
 struct Page {
     status: u16,
     headers: BTreeMap<String, String>,
-    /// The sorted lines of the body: the order of the checks in etcd is random.
+    /// The lines of the body, sorted because etcd lists the checks in random order.
     lines: Vec<String>,
 }
 
@@ -179,7 +179,7 @@ async fn ask(endpoint: &str, request: &str) -> Page {
         stream.read_to_string(&mut answer).await?;
         Ok::<String, std::io::Error>(answer)
     };
-    // Without a quorum, etcd answers after some seconds.
+    // Without a quorum, etcd takes several seconds to respond.
     let answer = timeout(STEP_TIMEOUT, exchange).await;
     let answer = answer.unwrap_or_else(|_| panic!("{request}: no answer"));
     let answer = answer.unwrap_or_else(|error| panic!("{request}: {error}"));

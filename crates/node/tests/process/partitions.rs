@@ -11,12 +11,12 @@ use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
 /// plus an election timeout.
 const MAX_REJECTION_TIME: Duration = Duration::from_secs(8);
 
-/// The longest time until all nodes have the same data after the partition has healed.
+/// The deadline for all nodes to converge after the partition has healed.
 const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 
-/// The leader and one follower are separated from the other three nodes. They must serve
-/// serializable reads and reject all requests that need a majority. When the partition has healed,
-/// all nodes must have the same data within seconds.
+/// The leader and one follower are partitioned from the other three nodes. They must serve
+/// serializable reads and reject all requests that need a quorum. Once the partition has healed,
+/// all nodes must converge within seconds.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_serves_only_serializable_reads() {

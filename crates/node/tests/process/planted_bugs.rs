@@ -1,6 +1,6 @@
-//! Test that the released program contains no planted bugs, which are built in only to check that
-//! the tests find them. It searches for their names.
-//! `crates/sim/tests/it/mutations.rs` shows that a program with planted bugs contains these names.
+//! Tests that the release binary contains no planted bugs, by searching it for their names. The
+//! bugs exist only to check that the tests catch them. `crates/sim/tests/it/mutations.rs` shows
+//! that a binary with planted bugs does contain the names.
 
 use testkit::repository;
 

@@ -1,4 +1,4 @@
-//! Tests of traces and of metrics by OTLP, with a collector in the test's process.
+//! Tests of OTLP traces and metrics, with an in-process collector.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status};
 
 use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, connect, run_alone};
 
-/// The span of the client, which the node's span must have as its parent.
+/// The client's span, which must be the parent of the node's span.
 const CLIENT_SPAN: u64 = 0xc1;
 const PUT: &str = "etcdserverpb.KV/Put";
 
@@ -63,7 +63,7 @@ async fn a_write_is_one_trace_over_three_members() {
         }
     }
 
-    // Calls that are not sampled have no spans, and a read has its own.
+    // Unsampled calls have no spans, and a read has different ones.
     let mut client = KvClient::new(connect(&cluster.endpoints()[leader]).await);
     client.put(traced(put(), 3, false)).await.expect("it is done");
     client.put(put()).await.expect("it is done");
@@ -72,7 +72,7 @@ async fn a_write_is_one_trace_over_three_members() {
     client.put(invalid).await.expect("an invalid header is ignored");
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     client.range(traced(get, 4, true)).await.expect("it is done");
-    // A member that stops sends its last spans.
+    // A member flushes its spans on shutdown.
     cluster.process(leader).stop(STEP_TIMEOUT).expect("it stops");
     let names: BTreeSet<_> = collector.trace(4, 4).await.into_iter().map(|it| it.name).collect();
     assert!(names.iter().eq(["admission", "answer", "etcdserverpb.KV/Range", "read index"]));
@@ -140,7 +140,7 @@ async fn a_missing_collector_fails_no_write() {
     collector.until("the revision", |received| received.metrics.iter().any(is_current)).await;
 }
 
-/// The collector sends the headers of its answer, but no body. The export must time out.
+/// The collector sends its response headers, but no body. The export must time out.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_whose_answer_never_ends_is_given_up() {
@@ -172,9 +172,9 @@ async fn the_trace_of_a_lock_has_the_steps_of_its_write() {
 /// How much of a write's time is in the spans of its steps.
 struct Coverage {
     latency: Duration,
-    /// As a part of the client's latency.
+    /// As a fraction of the client's latency.
     of_client: f64,
-    /// As a part of the span of the call.
+    /// As a fraction of the call's span.
     of_call: f64,
 }
 
@@ -228,7 +228,7 @@ fn put() -> PutRequest {
     PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() }
 }
 
-/// A request with the header of W3C Trace Context.
+/// A request with a W3C Trace Context header.
 fn traced<T>(message: T, trace: u128, is_sampled: bool) -> Request<T> {
     let mut request = Request::new(message);
     let header = format!("00-{trace:032x}-{CLIENT_SPAN:016x}-0{}", u8::from(is_sampled));
@@ -236,7 +236,7 @@ fn traced<T>(message: T, trace: u128, is_sampled: bool) -> Request<T> {
     request
 }
 
-/// The time in nanoseconds since 1970.
+/// The current time in Unix nanoseconds.
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later").as_nanos() as u64
 }
@@ -349,7 +349,7 @@ impl MetricsService for Receiver {
     }
 }
 
-/// The name of the member that has sent something.
+/// The name of the member that sent the data.
 fn member(resource: Option<Resource>) -> String {
     let mut attributes = resource.unwrap_or_default().attributes.into_iter();
     let instance = attributes.find(|attribute| attribute.key == "service.instance.id");

@@ -1,4 +1,4 @@
-//! Test of a member with another version of the protocol between nodes.
+//! Tests a member that speaks a different version of the peer protocol.
 
 use std::fs;
 use std::net::SocketAddr;

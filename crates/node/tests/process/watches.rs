@@ -1,5 +1,5 @@
-//! Tests of watches: the same events as from etcd, without a gap when members are killed, and a
-//! bounded cost of clients that do not read.
+//! Tests of watches: the same events as etcd, no gaps when members are killed, and a bounded cost
+//! for clients that do not read.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,8 +26,8 @@ use super::harness::{
     WatchingClient, balsa, connect, etcd_tools, memory, run_alone,
 };
 
-/// Random writes, compactions, leases and watches get the same answers and events from both
-/// programs.
+/// Random writes, compactions, leases and watches get the same responses and events from both
+/// servers.
 #[cfg(feature = "rocksdb")]
 #[tokio::test]
 async fn watches_return_the_same_events_as_those_of_etcd() {
@@ -44,7 +44,7 @@ async fn watches_return_the_same_events_as_those_of_etcd() {
     }
 }
 
-/// Sends random requests to one program, and records what it answers.
+/// Sends random requests to one server, and records its responses.
 struct RandomRequests {
     random: Random,
     kv: KvClient<Channel>,
@@ -54,8 +54,8 @@ struct RandomRequests {
     revision: i64,
     /// The ids of the watches.
     ids: Vec<i64>,
-    /// Whether the last request of the stream has no answer yet. A notification of progress may
-    /// arrive before that answer.
+    /// Whether the stream's last request still awaits its response. A progress notification may
+    /// arrive first.
     is_awaited: bool,
     record: Vec<String>,
 }
@@ -252,7 +252,7 @@ impl RandomRequests {
                 self.watches.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                 is_asked = true;
             }
-            // etcd does not answer while a watch has not returned all events.
+            // etcd does not respond while any watch has undelivered events.
             let answer = timeout(Duration::from_millis(50), self.watches.next()).await;
             let Ok(answer) = answer else {
                 is_asked = false;
@@ -261,7 +261,7 @@ impl RandomRequests {
             let answer = answer.expect("it is open");
             let id = answer.watch_id;
             let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-            // A notification of progress is for all watches, and has the id -1.
+            // A progress notification applies to all watches, and has the id -1.
             if id == -1 && !answer.created {
                 if revision >= self.revision && !self.is_awaited {
                     break;
@@ -279,8 +279,8 @@ impl RandomRequests {
             } else if answer.compact_revision != 0 {
                 lines.push(format!("compacted {id}: {} {revision}", answer.compact_revision));
                 self.ids.retain(|found| *found != id);
-                // Until the client cancels this watch, etcd sends no more progress on this stream.
-                // It answers the cancellation.
+                // etcd sends no more progress on this stream until the client cancels this watch.
+                // It does respond to the cancellation.
                 let cancel = WatchCancelRequest { watch_id: id };
                 self.watches.send(RequestUnion::CancelRequest(cancel));
             } else if answer.canceled {
@@ -293,8 +293,8 @@ impl RandomRequests {
     }
 }
 
-/// Members are killed while a client watches all keys, and while another one reads them in pages.
-/// Both continue at another member.
+/// Members are killed while one client watches all keys and another pages through them. Both fail
+/// over to another member.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_and_watches_continue_at_another_member_without_a_gap() {
     kill_members(6).await;
@@ -329,8 +329,8 @@ async fn kill_members(kills: usize) {
     cluster.verify(&record).await;
 }
 
-/// Reads a few keys at a member, kills it, and reads the rest at another one, as they were at the
-/// revision of the first read. Returns this revision and the number of keys.
+/// Reads the first keys from a member, kills it, and reads the rest from another member at the same
+/// revision. Returns that revision and the number of keys.
 async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i64) {
     let all =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 100, ..Default::default() };
@@ -351,7 +351,7 @@ async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i6
     (revision, count as i64)
 }
 
-/// Events of 300 MB are written while a client reads none of them. Then it gets them all.
+/// 300 MB of events are written while a client reads nothing. The client then receives them all.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_does_not_read_costs_little_memory() {

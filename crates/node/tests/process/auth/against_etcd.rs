@@ -1,5 +1,5 @@
-//! Sends the same requests to etcd and to Balsa, as each kind of caller. Answers, codes and
-//! messages must be equal, except for [`is_known_difference`].
+//! Sends the same requests to etcd and to Balsa, as each kind of caller. Responses, codes and
+//! messages must match, except for [`is_known_difference`].
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use super::{Caller, HS256, METHODS, USERS, lines, start_with_users, unstarted};
 use crate::backups;
 use crate::harness::{balsa, etcd_tools};
 
-/// What exists before each caller begins. Lease 1 has a key of `ann`, and lease 2 has another key.
+/// The initial data for each caller. Lease 1 holds one of `ann`'s keys, and lease 2 another key.
 const DATA: &str = "
     LeaseGrant {ID: 1, TTL: 1000}
     LeaseGrant {ID: 2, TTL: 2000}
@@ -18,7 +18,7 @@ const DATA: &str = "
 
 const REQUESTS: &str = include_str!("requests.txt");
 
-/// A caller, its request, and the answer.
+/// A caller, its request, and the response.
 type Answer = (&'static str, &'static str, Result<Value, String>);
 
 #[test]
@@ -52,15 +52,15 @@ async fn compare(flags: &str) {
     assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-/// Whether Balsa rejects a request with this error on purpose, while etcd answers otherwise.
+/// Whether this error is a deliberate deviation from etcd's response.
 fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     let method = line.split(' ').next().unwrap_or_default();
     match (caller, method) {
         // These methods are not implemented yet.
         ("root" | "before", "Hash" | "Downgrade") => error.starts_with("Unimplemented"),
-        // After a change of the password, etcd accepts a JWT for all that is not about keys.
+        // After a password change, etcd still accepts the old JWT for requests that touch no keys.
         ("old password", _) if error.ends_with("revision of auth store is old") => true,
-        // etcd ends this stream without a reason.
+        // etcd closes this stream without giving a reason.
         (_, "Observe") => error.starts_with("Unknown: etcdserver: "),
         _ => false,
     }
@@ -98,7 +98,7 @@ async fn answers(program: &Path, flags: &str) -> Vec<Answer> {
     answers
 }
 
-/// Removes what differs between two runs.
+/// Masks the fields that vary between runs.
 fn masked(line: &str, mut answer: Value) -> Value {
     if ["Status", "Member", "Snapshot"].iter().any(|method| line.starts_with(method)) {
         return Value::Null;

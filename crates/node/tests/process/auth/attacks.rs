@@ -1,4 +1,4 @@
-//! The attacks of the table in `docs/security.md`.
+//! The attacks listed in `docs/security.md`.
 
 use std::path::Path;
 use std::process::Command;
@@ -30,7 +30,7 @@ fn shell(directory: &Path, command: &str) -> String {
 async fn every_method_rejects_callers_without_a_valid_token() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
-    // `against_etcd` has these three, and users who lack permissions.
+    // `against_etcd` covers these three, as well as users who lack permissions.
     let is_open = |name: &&str| ["Authenticate", "AuthStatus", "Watch"].contains(name);
     for name in METHODS.iter().map(|method| method.name()).filter(|name| !is_open(name)) {
         anonymous.is_rejected(&format!("{name} {{}}"), "user name is empty").await;
@@ -66,7 +66,7 @@ async fn no_request_reaches_beyond_the_granted_keys() {
         UserGrantRole {user: ann, role: root}";
     ann.is_rejected(attacks, DENIED).await;
     let after = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
-    // The clock of long leases may have made a tick.
+    // The clock for long leases may have ticked once.
     let index = |index: Value| index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("one");
     assert!(index(after) <= index(before) + 1, "rejected writes are not in the log");
 }
@@ -138,7 +138,7 @@ async fn a_call_that_holds_its_message_back_is_checked_again() {
         let headers = "Host: a\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 2";
         let head = format!("POST /{path} HTTP/1.1\r\n{headers}\r\n\r\n");
         socket.write_all(head.as_bytes()).await.expect("it is open");
-        // The node asks for the body when it has admitted the call.
+        // The node asks for the body once it has admitted the call.
         socket.read_u8().await.expect("it answers");
         sockets.push((path, socket));
     }
@@ -352,7 +352,7 @@ async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
     for path in ["kv/put", "auth/authenticate"].repeat(80) {
         let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
         let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: 999999");
-        // An error means that it is rejected already.
+        // A write error means that the call was already rejected.
         let _ = socket.write_all(format!("{head}\r\n\r\n{{\"name\":\"{long}").as_bytes()).await;
         sockets.push(socket);
     }
@@ -381,7 +381,7 @@ async fn few_anonymous_calls_wait_for_the_leader() {
     (1..3).for_each(|node| cluster.process(node).pause().expect("it runs"));
     let call = |caller: Caller| async move { caller.call(READ).await };
     let mut calls: JoinSet<_> = std::iter::repeat_n(anonymous, 1100).map(call).collect();
-    // Those that wait end with a timeout.
+    // The calls that are still waiting time out.
     loop {
         let answer = calls.join_next().await.expect("some do not wait").expect("no panic");
         if answer.is_err_and(|error| error.contains("user name is empty")) {

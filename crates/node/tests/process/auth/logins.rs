@@ -1,4 +1,4 @@
-//! Tests of many logins at once.
+//! Tests of many concurrent logins.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use super::{Caller, start_with_users, unstarted};
 use crate::harness::{balsa, etcd_tools, run_alone};
 
-/// Sends a request a hundred times at once.
+/// Sends 100 concurrent copies of a request.
 fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
     let call = |caller: Caller| async move { caller.call(line).await.is_ok() };
     std::iter::repeat_n(caller.clone(), 100).map(call).collect()
@@ -23,7 +23,7 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
         assert!(!guesses.join_next().await.expect("there are more").expect("no panic"));
     }
     assert!(began.elapsed() >= Duration::from_millis(100 + 200 + 400 + 800));
-    // The other guesses would take minutes. Another user does not wait for them.
+    // The remaining guesses would take minutes. Another user must not queue behind them.
     anonymous.login("ann").await;
     assert!((9.0..50.0).contains(&cluster.metric(0, "balsa_logins_failed_total").await));
     cluster.wait_for_log(0, &["invalid authentication", "root", "127."]).await;
@@ -65,7 +65,7 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
         );
         if program == balsa() {
             assert!(beside[0] <= alone[0].mul_f64(1.5));
-            // A thread may have to wait for one time slice of the scheduler, but not for a hash.
+            // A thread may wait for one scheduler time slice, but not for a password hash.
             assert!(beside[1] <= alone[1] + Duration::from_millis(5));
         }
     }

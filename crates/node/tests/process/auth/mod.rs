@@ -36,7 +36,7 @@ const USERS: &str = "
     RoleGrantPermission {name: app, perm: {permType: WRITE, key: w}}
     AuthEnable {}";
 
-/// All methods for clients.
+/// All methods of the client API.
 static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("they are valid");
     let services = pool.services().filter(|service| service.package_name() != "balsa.raft.v1");
@@ -47,7 +47,7 @@ static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
 const HS256: &str = "--auth-token=jwt,sign-method=HS256,priv-key=@/secret";
 const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 
-/// A cluster in which logins are cheap. In the flags, `@` stands for its directory.
+/// A cluster with cheap logins. In the flags, `@` stands for the cluster's directory.
 fn unstarted(program: &Path, nodes: usize, flags: &str) -> TestCluster {
     let mut cluster = TestCluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
     std::fs::write(cluster.directory().join("secret"), SECRET).expect("the directory is writable");
@@ -67,7 +67,7 @@ fn lines(script: &str) -> impl Iterator<Item = &str> {
     script.lines().map(str::trim).filter(|line| !line.is_empty())
 }
 
-/// A gRPC client with a token, or without one.
+/// A gRPC client with an optional token.
 #[derive(Clone)]
 struct Caller {
     channel: Channel,
@@ -95,7 +95,7 @@ impl Caller {
         }
     }
 
-    /// Sends a request for each line. All must be rejected for this reason.
+    /// Sends a request for each line. All must be rejected with the reason `why`.
     async fn is_rejected(&self, script: &str, why: &str) {
         for line in lines(script) {
             let answer = self.call(line).await;
@@ -103,7 +103,7 @@ impl Caller {
         }
     }
 
-    /// The first answer to a request, or the code and the message of the error.
+    /// Returns the first response to a request, or the error's code and message.
     async fn call(&self, line: &str) -> Result<Value, String> {
         next(&mut self.open(line).await?).await
     }
@@ -136,7 +136,7 @@ fn describe(status: Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Converts the text in all fields of the type `bytes` to base64.
+/// Base64-encodes the text in all `bytes` fields.
 fn encode_bytes(value: &mut Value, message: &MessageDescriptor) {
     if let Value::Array(items) = value {
         return items.iter_mut().for_each(|item| encode_bytes(item, message));
@@ -152,7 +152,7 @@ fn encode_bytes(value: &mut Value, message: &MessageDescriptor) {
     }
 }
 
-/// Sends any message, and converts answers of this type to JSON.
+/// A codec that sends any message and decodes responses of this type to JSON.
 #[derive(Clone)]
 struct Json(MessageDescriptor);
 

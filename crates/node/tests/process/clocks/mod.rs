@@ -1,7 +1,7 @@
-//! Test with wall clocks that jump. A cluster must not depend on them.
+//! Tests that a cluster tolerates wall clock jumps.
 //!
-//! The nodes run with the library `clocks.c`, which changes the time (`LD_PRELOAD`). This does
-//! not work with statically linked programs such as etcd.
+//! The nodes preload `clocks.c` (`LD_PRELOAD`), which shifts the time. This does not work with
+//! statically linked binaries such as etcd.
 
 use std::fs;
 use std::path::Path;
@@ -18,8 +18,8 @@ use super::leases::{LeaseClients, attach, count_keys, grant};
 const HOUR: i64 = 3600;
 const YEAR: i64 = 365 * 24 * HOUR;
 
-/// The errors of the clocks in seconds, one after the other: of the leader, of a follower that
-/// restarts each time, and of the other follower.
+/// The clock offsets of each round, in seconds: for the leader, for a follower that restarts every
+/// round, and for the other follower.
 const JUMPS: [[i64; 3]; 4] =
     [[HOUR, HOUR, HOUR], [-HOUR, -HOUR, -HOUR], [HOUR, 0, 0], [0, -HOUR, YEAR]];
 const MORE_JUMPS: [[i64; 3]; 8] = [
@@ -36,14 +36,14 @@ const MORE_JUMPS: [[i64; 3]; 8] = [
 /// The TTL of the leases.
 const TTL: Duration = Duration::from_secs(3);
 
-/// How much later a lease may end; this allows for a slow machine.
+/// How late a lease may expire; this allows for a slow machine.
 const DELAY: Duration = Duration::from_secs(5);
 
-/// How many leases are kept alive all the time.
+/// The number of leases kept alive throughout the test.
 const KEPT: i64 = 100;
 
-/// The longest time without a write. A jump should cause no delay at all; this allows for a
-/// slow machine.
+/// The longest allowed write gap. A jump should cause no delay at all; this allows for a slow
+/// machine.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,9 +57,9 @@ async fn clocks_that_jump_often_change_nothing() {
     change_clocks(&[&JUMPS[..], &MORE_JUMPS, &JUMPS].concat()).await;
 }
 
-/// While clocks jump, the leader must stay the leader, every write must succeed, a watch must get
-/// each event once, and leases must end in time, if they are not renewed. Then the leader is killed,
-/// and another one must be elected as fast as with the right time.
+/// While clocks jump, the leader must not change, every write must succeed, a watch must get each
+/// event once, and unrenewed leases must expire on time. Then the leader is killed, and the
+/// election must be as fast as with correct clocks.
 async fn change_clocks(jumps: &[[i64; 3]]) {
     let _alone = run_alone();
     let directory = TempDir::with_prefix("balsa-clocks-").expect("a temporary directory");
@@ -131,9 +131,9 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
     cluster.verify(&record).await;
 }
 
-/// Sets the error of a node's clock.
+/// Sets a node's clock offset.
 fn set_clock(directory: &Path, seconds: i64) {
-    // Written under another name first, so that the node does not read an incomplete file.
+    // Write and rename, so that the node never reads a partial file.
     let unfinished = directory.join("unfinished");
     fs::write(&unfinished, seconds.to_string()).expect("a file can be written");
     fs::rename(&unfinished, directory.join("seconds")).expect("a file can be renamed");

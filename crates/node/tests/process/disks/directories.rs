@@ -1,4 +1,4 @@
-//! Tests of starts with damaged, foreign or read-only data directories.
+//! Tests of startup with a damaged, foreign or read-only data directory.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -12,12 +12,12 @@ use crate::harness::{Load, Record, STEP_TIMEOUT, TestCluster, namespaces};
 /// The advice in the error for a damaged directory.
 const SOLUTION: &str =
     "remove this member from the cluster and add it again with an empty directory";
-/// The smallest write of the log, in bytes.
+/// The smallest unit that the log writes, in bytes.
 const SECTOR: usize = 512;
-/// The block size of many disks: several records.
+/// A common disk block size. A block holds several records.
 const BLOCK: usize = 8 * SECTOR;
 
-/// The advice in the error for the directory of another node.
+/// The advice in the error for another node's directory.
 const OWN_DIR: &str = "give this node its own data directory";
 
 /// A single node that was killed after some writes. Returns its cluster, its data directory and
@@ -45,7 +45,7 @@ fn assert_rejects(process: &mut Process, words: &[&str]) {
     }
 }
 
-/// The only file of the log, and the length of its written part.
+/// The log's only segment, and the length of its written part.
 fn log_file(directory: &Path) -> (PathBuf, usize) {
     let files = fs::read_dir(directory.join("log")).expect("there is a log");
     let files = files.map(|file| file.expect("it can be listed").path());
@@ -100,7 +100,7 @@ async fn a_log_without_its_last_records_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_state_is_rejected() {
     let (mut cluster, directory, _) = killed_after(500).await;
-    // A normal stop writes the state to disk.
+    // A clean shutdown flushes the state to disk.
     cluster.start_all().await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("it stops");
     let mut tables = Vec::new();
@@ -131,15 +131,15 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     let own_name = own.display().to_string();
     let moved = cluster.directory().join("aside");
 
-    // The directory of another node.
+    // Another node's directory.
     fs::rename(&own, &moved).expect("it can be moved");
     copy(&other, &own);
     assert_rejects(cluster.process(0), &[&own_name, "it belongs to node", OWN_DIR]);
     fs::remove_dir_all(&own).expect("it can be removed");
     fs::rename(&moved, &own).expect("it can be moved");
 
-    // The directory of another cluster, and a directory with a newer format. In the file, byte 28 is part
-    // of the cluster's id, and byte 8 is part of the format.
+    // Another cluster's directory, and one with a newer format. Byte 28 of the file is part of the
+    // cluster id, and byte 8 is part of the format version.
     let identity = own.join("identity");
     let whole = fs::read(&identity).expect("it has an identity");
     for (at, why) in [(28, "it belongs to cluster"), (8, "format")] {
@@ -153,7 +153,7 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     }
     fs::write(&identity, &whole).expect("it can be written");
 
-    // A directory that another process uses.
+    // A directory in use by another process.
     cluster.start_all().await;
     let spec = cluster.process(1).spec().clone();
     let mut args = spec.args.clone();
@@ -161,7 +161,7 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     args[at + 1] = cluster.directory().join("n1").into_os_string();
     for arg in &mut args {
         let text = arg.to_str().expect("an argument is text");
-        // Other ports, because the node with these arguments still runs.
+        // Use different ports, because the original node is still running.
         *arg = text.replace(":2389", ":3389").replace(":2390", ":3390").into();
     }
     let log = cluster.directory().join("second.log");
@@ -201,7 +201,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.expect("cp is there").success(), "{} is not copied", from.display());
 }
 
-/// The checksum of an identity, bit by bit.
+/// A bitwise CRC-32C, the identity file's checksum.
 fn crc32c(bytes: &[u8]) -> u32 {
     let fold = |crc: u32, byte: &u8| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {

@@ -18,16 +18,16 @@ const DISK_BYTES: u64 = 300 << 20;
 
 const CLIENTS: u64 = 16;
 
-/// The size of one value in bytes. The values cannot be compressed.
+/// The size of each incompressible value, in bytes.
 const VALUE_BYTES: usize = 8 << 10;
 
-/// The disks count as full when all puts were rejected for this long.
+/// The disks count as full once every put has been rejected for this long.
 const REJECTED_FOR: Duration = Duration::from_secs(2);
 
-/// The longest time to fill the disks, and to delete the data again.
+/// The timeout for filling the disks, and for deleting the data again.
 const FILL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a client waits after a rejection.
+/// A client's backoff after a rejection.
 const PAUSE: Duration = Duration::from_millis(20);
 
 const SEED: u64 = 31;
@@ -43,8 +43,8 @@ async fn no_member_ends_when_its_disk_is_filled_ten_times() {
     fill_and_delete(10).await;
 }
 
-/// Fills the disks until puts are rejected. All members must still run, and must accept puts
-/// again after a deletion and a compaction.
+/// Fills the disks until puts are rejected. All members must stay up, and must accept puts again
+/// after a deletion and a compaction.
 async fn fill_and_delete(fills: u64) {
     let _alone = run_alone();
     let mut cluster = TestCluster::unstarted(3, &[], &[]);

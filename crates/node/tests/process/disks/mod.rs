@@ -22,18 +22,18 @@ use small::SmallDisk;
 /// The exit code of a node whose disk failed.
 const EXIT_DISK: i32 = 74;
 
-/// The free space of a nearly full disk, in bytes. With so little space, a node rejects puts.
-/// But it still keeps its ballast, a file that it deletes when it needs space for its own writes.
+/// The free space on a nearly full disk, in bytes. At this level a node rejects puts but keeps its
+/// ballast, a file that it deletes when it needs space for its own writes.
 const LITTLE_SPACE: u64 = 4 << 20;
 
-/// etcd's number for the type of the alarm about missing space.
+/// etcd's `NOSPACE` alarm type.
 const NOSPACE_ALARM: i32 = 1;
 
 /// etcd's error for a rejected put.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// The disk of one follower is nearly full. All nodes must reject puts, but serve reads and
-/// deletions. When there is space again, all must accept puts.
+/// One follower's disk is nearly full. All nodes must reject puts, but serve reads and deletions.
+/// Once space is freed, all must accept puts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
     let (mut cluster, disks) = on_small_disks().await;
@@ -71,10 +71,9 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
     cluster.verify(&record).await;
 }
 
-/// Another program fills the whole disk of a follower, including the space of the deleted
-/// ballast file. The follower must exit at its next write. The others must accept puts after an
-/// operator has deactivated its alarm, and the follower must catch up when there is space
-/// again.
+/// Another process fills a follower's disk, including the space freed by deleting the ballast. The
+/// follower must exit at its next write. The others must accept puts once an operator has disarmed
+/// its alarm, and the follower must catch up when space is freed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     let (mut cluster, disks) = on_small_disks().await;
@@ -91,8 +90,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
         assert!(began.elapsed() < STEP_TIMEOUT, "the node does not delete its ballast file");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Fill the space of the ballast file, too. Deletions are still accepted and make the log
-    // grow.
+    // Fill the space freed by the ballast, too. Deletions are still accepted and grow the log.
     while cluster.status(full).await.is_ok() {
         disks[full].fill_leaving(0);
         let delete = DeleteRangeRequest {
@@ -107,7 +105,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("No space left on device"), "{log}");
 
-    // The alarm of the stopped node stays until an operator deactivates it.
+    // The stopped node's alarm stays active until an operator disarms it.
     for alarm in connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed") {
         connection.disarm(alarm, CALL_TIMEOUT).await.expect("it is deactivated");
     }
@@ -128,7 +126,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     cluster.verify(&record).await;
 }
 
-/// A node must exit when a sync fails, and must not acknowledge the writes that waited for it.
+/// A node must exit when fsync fails, without acknowledging the writes that waited for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_ends_the_node() {
     let failing = TempDir::with_prefix("balsa-failing-").expect("a temporary directory");
@@ -159,7 +157,7 @@ async fn on_small_disks() -> (TestCluster, Vec<SmallDisk>) {
     (cluster, disks)
 }
 
-/// Waits until a node lists exactly these alarms, each with its member and its type.
+/// Waits until a node lists exactly these alarms, as (member, type).
 async fn until_alarms_are(cluster: &TestCluster, node: usize, wanted: &[(u64, i32)]) {
     let began = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Tests of the quota for the size of the state, and of freeing space.
+//! Tests of the storage quota and of reclaiming space.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::harness::{CALL_TIMEOUT, Load, POLL_INTERVAL, TestCluster};
 /// The quota of the state, in bytes.
 const QUOTA: u64 = 96 << 20;
 
-/// The size of one value in bytes. The values cannot be compressed.
+/// The size of each incompressible value, in bytes.
 const VALUE_BYTES: usize = 256 << 10;
 
 /// The seed of the values.
@@ -22,10 +22,10 @@ const SEED: u64 = 23;
 
 const STATE_SIZE_METRIC: &str = "etcd_mvcc_db_total_size_in_bytes";
 
-/// The longest time until all space is freed.
+/// The timeout for reclaiming all space.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After a deletion and a compaction, puts must be accepted again without other steps.
+/// After a deletion and a compaction, puts must be accepted again with no further action.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
     let quota = format!("--quota-backend-bytes={QUOTA}");
@@ -46,8 +46,8 @@ async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
     assert_eq!(alarms, [], "they are deactivated automatically");
 }
 
-/// Operators of etcd compact, defragment and then deactivate the alarm. After that, the next put
-/// must succeed immediately, also with a small quota.
+/// etcd operators compact, defragment and then disarm the alarm. The next put must succeed
+/// immediately, even with a small quota.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
     for quota in [256 << 10, 2 << 20, 24 << 20] {
@@ -118,7 +118,7 @@ async fn a_defragmentation_never_uses_more_space_than_before() {
         let before = disk.free();
         connection.defragment(RECLAIM_TIMEOUT).await.expect("space is freed");
         println!("{before} bytes free before, {} after", disk.free());
-        // RocksDB may still run a compaction of its own.
+        // RocksDB may still be running a background compaction.
         let began = Instant::now();
         while disk.free() + (1 << 20) < before {
             let after = disk.free();
@@ -154,8 +154,8 @@ async fn a_defragmentation_does_not_disturb_writes() {
     cluster.verify(&record).await;
 }
 
-/// Deleted values are also in a snapshot and in the log. Their space must be freed there, too,
-/// although so few writes follow that no new snapshot would be due.
+/// Deleted values also take space in a snapshot and in the log. That space must be reclaimed too,
+/// even though too few writes follow to trigger a new snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     const SMALL_QUOTA: u64 = 24 << 20;
@@ -169,7 +169,7 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     assert_eq!(fill(&mut connection).await, NO_SPACE);
     delete_and_compact(&mut connection).await;
     let began = Instant::now();
-    // The last part of the log stays, so not all space becomes free.
+    // The tail of the log is retained, so not all space is freed.
     while disk.free() < before - SMALL_QUOTA / 2 * 3 {
         assert!(began.elapsed() < RECLAIM_TIMEOUT, "of {before} bytes {} are free", disk.free());
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,7 +196,7 @@ async fn fill(connection: &mut Connection) -> String {
     fill_with(connection, VALUE_BYTES).await
 }
 
-/// As [`fill`], with values of another size.
+/// Like [`fill`], with a custom value size.
 async fn fill_with(connection: &mut Connection, bytes: usize) -> String {
     let mut random = Random::new(SEED);
     for number in 0..=QUOTA / bytes as u64 {

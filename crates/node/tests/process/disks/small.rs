@@ -18,18 +18,18 @@ use crate::harness::{POLL_INTERVAL, STEP_TIMEOUT, TestCluster, namespaces};
 /// The size of the disk in bytes.
 const DISK_BYTES: u64 = 128 << 20;
 
-/// How many bytes are written to the filler at a time. The filler is a file that only takes space.
+/// The chunk size for writing the filler, a file that only takes up space.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// A small file system with the data directory of one node.
 pub struct SmallDisk {
     helper: Process,
-    /// The data directory, as the test sees it.
+    /// The data directory's path from outside the namespace.
     directory: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts a small disk for a node that does not run yet. The node will be started on it.
+    /// Mounts a small disk for a node that has not been started yet.
     ///
     /// # Panics
     ///
@@ -38,7 +38,7 @@ impl SmallDisk {
         SmallDisk::with_size(cluster, node, DISK_BYTES)
     }
 
-    /// As [`new`](SmallDisk::new), with another size.
+    /// Like [`new`](SmallDisk::new), with a custom size.
     pub fn with_size(cluster: &mut TestCluster, node: usize, bytes: u64) -> SmallDisk {
         let directory = cluster.directory().join(format!("n{}", node + 1));
         fs::create_dir_all(&directory).expect("a directory can be made");
@@ -98,7 +98,7 @@ impl SmallDisk {
         fs::remove_file(self.path("filler")).expect("the filler is there");
     }
 
-    /// Whether a file is there.
+    /// Whether a file exists.
     pub fn has(&self, name: &str) -> bool {
         self.path(name).exists()
     }

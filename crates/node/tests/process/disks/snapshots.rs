@@ -14,8 +14,8 @@ use crate::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
 const WRITTEN_BYTES: usize = 20 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// The free space on the disk of the member, in bytes. This is too little for a second copy of
-/// the data, and so little that the member activates its alarm.
+/// The free space on the member's disk, in bytes: too little for a second copy of the data, and low
+/// enough to raise the member's alarm.
 const FREE_BYTES: u64 = 12 << 20;
 
 /// How long the test observes the member, and how many snapshots it may try to receive in this
@@ -23,12 +23,12 @@ const FREE_BYTES: u64 = 12 << 20;
 const OBSERVED_FOR: Duration = Duration::from_secs(10);
 const MAX_TRIES: usize = 8;
 
-/// What the member logs for each snapshot that it rejects, and what its status says.
+/// Logged for each snapshot that the member rejects, and reported in its status.
 const REJECTED: &str = "does not fit beside the state";
 const REPORTED: &str = "no room for the snapshot";
 
-/// The member must try rarely, log what to do, and not disturb the others. When there is enough
-/// space, it must catch up without help.
+/// The member must back off, log what to do, and not disturb the others. Once there is enough
+/// space, it must catch up unaided.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     let (mut cluster, disk) = cluster_with_stopped_member().await;
@@ -63,8 +63,8 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     until_caught_up(&mut cluster).await;
 }
 
-/// The others have deleted most of the data, so their snapshot is small. The member must
-/// install it without help of an operator.
+/// The others have deleted most of the data, so their snapshot is small. The member must install it
+/// without operator action.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_nearly_full_disk_installs_a_small_snapshot() {
     let (mut cluster, disk) = cluster_with_stopped_member().await;
@@ -120,7 +120,7 @@ async fn until_caught_up(cluster: &mut TestCluster) {
     caught_up.await.expect("it catches up");
 }
 
-/// Writes some keys; the same ones each time, with other values.
+/// Overwrites the same keys with new values on each call.
 async fn write(cluster: &TestCluster, seed: u64) {
     let mut random = Random::new(seed);
     let mut connection = cluster.connection(0);

@@ -1,9 +1,9 @@
-//! Simulates a power loss: deletes from the files of a node all data that it has not synced.
+//! Simulates a power loss by discarding all unsynced data from a node's files.
 //!
 //! After `kill -9`, unsynced data is still in the page cache, so nothing is lost. The library
-//! `syncs.c` therefore records every write and every sync in a journal. [`lose_power`] reads
-//! the journal and removes unsynced data: a file is cut to its size at the last completed sync,
-//! and unsynced ranges before that are overwritten with zeros.
+//! `syncs.c` therefore records every write and every sync in a journal. [`lose_power`] replays the
+//! journal: it truncates each file to its size at the last completed sync, and zeroes the unsynced
+//! ranges before that point.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -13,43 +13,42 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-/// The fields of a record, each of eight bytes: kind, inode, creation time, offset, length. In the
-/// records of a sync, the last two are the size of the file and the number of the sync.
+/// A record has five 8-byte fields: kind, inode, creation time, offset, length. In a sync record,
+/// the last two are the file size and the sync's number.
 const FIELDS: usize = 5;
 
 const WRITE: u64 = 1;
 const SYNC_BEGIN: u64 = 2;
 const SYNC_END: u64 = 3;
 
-/// Inode, and creation time in nanoseconds since 1970. Both are needed because inodes are
-/// reused.
+/// Inode, and creation time in Unix nanoseconds. Both are needed because inodes are reused.
 type FileId = (u64, u64);
 
 /// The writes and syncs of one file.
 #[derive(Debug, Default)]
 struct History {
-    /// Written ranges without a later sync that is complete.
+    /// Written ranges that no completed sync covers.
     unsynced: Vec<Range<u64>>,
-    /// The size of the file when the last completed sync of it began.
+    /// The file size at the start of the last completed sync.
     durable_size: u64,
-    /// Unfinished syncs by number, each with the size of the file and the number of unsynced
-    /// ranges when it began.
+    /// In-flight syncs by number, each with the file size and the number of unsynced ranges when it
+    /// started.
     begun: BTreeMap<u64, (u64, usize)>,
 }
 
 /// What was lost in a power loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Files of which something was lost.
+    /// Files that lost data.
     pub files: usize,
-    /// Bytes that were cut off or zeroed.
+    /// Bytes that were truncated or zeroed.
     pub bytes: u64,
-    /// Completed syncs of files that are still there.
+    /// Completed syncs of files that still exist.
     pub syncs: u64,
 }
 
-/// Removes all unsynced data from the files below `data`, according to the journals in
-/// `journals`, and deletes the journals. The program must not run.
+/// Discards all unsynced data from the files under `data`, according to the journals in `journals`,
+/// and deletes the journals. The nodes must be stopped.
 pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
     let mut histories = BTreeMap::new();
     let mut syncs = BTreeMap::new();
@@ -75,8 +74,8 @@ pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
     Ok(loss)
 }
 
-/// Reads a journal, and counts the completed syncs of each file. The last record may be
-/// incomplete if the program was killed while it wrote it.
+/// Reads a journal, and counts the completed syncs of each file. The last record may be torn if the
+/// process was killed while writing it.
 fn read(
     journal: &[u8],
     histories: &mut BTreeMap<FileId, History>,
@@ -117,7 +116,7 @@ impl History {
     }
 }
 
-/// Removes the unsynced data of a file. Returns how many bytes it had.
+/// Discards a file's unsynced data. Returns the number of bytes lost.
 fn remove_unsynced(path: &Path, size: u64, history: &History) -> io::Result<u64> {
     if history.unsynced.is_empty() {
         return Ok(0);

@@ -1,9 +1,8 @@
-//! Tests that an acknowledged write is synced to the disks of a majority.
+//! Tests that an acknowledged write has been synced to disk on a quorum.
 //!
-//! The nodes run with the library `syncs.c`, which delays their syncs or records them
-//! (`LD_PRELOAD`). A test compiles it when it needs it. Each test has a counterpart without
-//! syncs, which checks that the test would notice missing syncs. This does not work with
-//! statically linked programs such as etcd.
+//! The nodes preload `syncs.c` (`LD_PRELOAD`), which delays or records their syncs and is compiled
+//! on demand. Each test has a counterpart with fsync disabled, which shows that the test would
+//! detect missing syncs. This does not work with statically linked binaries such as etcd.
 
 mod journal;
 
@@ -18,27 +17,27 @@ use tempfile::TempDir;
 use super::harness::{CALL_TIMEOUT, Load, Record, TestCluster, library, run_alone};
 use journal::{Loss, lose_power};
 
-/// The additional time of each sync.
+/// The delay added to each sync.
 const SYNC_DELAY: Duration = Duration::from_millis(50);
 
-/// The longest time of a write if leader and follower sync at the same time.
+/// The maximum write latency if the leader and its followers sync in parallel.
 const MAX_WRITE_TIME: Duration = Duration::from_millis(90);
 
 /// The number of measured writes.
 const MEASURED_WRITES: usize = 21;
 
-/// A write must take as long as one sync, because it waits for the disk. It must take less than
-/// two syncs, because the leader and its followers sync at the same time.
+/// A write must take at least one sync, because it waits for the disk, and less than two, because
+/// the leader and its followers sync in parallel.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_takes_as_long_as_one_sync() {
     let times = time_writes(&[]).await;
     assert!(times[0] >= SYNC_DELAY, "a write was acknowledged before the disk: {times:?}");
-    // The median is used because other programs may delay some writes.
+    // Use the median, because other processes may delay some writes.
     let median = times[MEASURED_WRITES / 2];
     assert!(median <= MAX_WRITE_TIME, "syncs follow one another: {times:?}");
 }
 
-/// Checks the test above: without syncs, the writes must be faster.
+/// Control for the test above: without syncs, writes must be faster.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_writes_are_faster() {
     let times = time_writes(&[("SYNC_DROP", "1".into())]).await;
@@ -58,8 +57,7 @@ async fn acknowledged_writes_survive_a_power_loss() {
     cluster.verify(&record).await;
 }
 
-/// Checks the test above: without syncs, the nodes must refuse to start, or writes must be
-/// missing.
+/// Control for the test above: without syncs, the nodes must fail to start or lose writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_a_power_loss_is_noticed() {
     let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary directory");
@@ -73,7 +71,7 @@ async fn without_syncs_a_power_loss_is_noticed() {
     }
 }
 
-/// Writes to the leader of three nodes, one value after the other. Returns the times, sorted.
+/// Writes sequentially to the leader of three nodes. Returns the sorted latencies.
 async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
     let _alone = run_alone();
     let delay = SYNC_DELAY.as_millis().to_string();
@@ -93,7 +91,7 @@ async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
     times
 }
 
-/// Lets three nodes lose power while clients write. Returns the stopped cluster, the writes and
+/// Simulates a power loss on three nodes under load. Returns the stopped cluster, the writes and
 /// the loss.
 async fn lose_power_under_load(
     journals: &Path,

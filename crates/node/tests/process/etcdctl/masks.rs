@@ -1,17 +1,16 @@
-//! Masks for the parts of an output that may differ between etcd and Balsa, or between two
-//! runs.
+//! Masks for the parts of the output that may differ between etcd and Balsa, or between runs.
 //!
-//! Everything else must be equal to the byte. A masked part is replaced by `_`, so it may
-//! differ but not be missing.
+//! Everything else must match byte for byte. A masked part is replaced by `_`, so it may differ but
+//! must be present.
 
 use super::wire;
 
 /// A part of the output that is not compared.
 struct Mask {
-    /// The words of the command that it applies to; empty for all commands.
+    /// The command that the mask applies to; empty for all commands.
     command: &'static [&'static str],
     place: Place,
-    /// Why it may differ.
+    /// Why this part may differ.
     why: &'static str,
 }
 
@@ -19,9 +18,8 @@ struct Mask {
 enum Place {
     /// After this text, up to the first character in `until` or the end of the line.
     After { text: &'static str, until: &'static [char] },
-    /// In this cell of each line, counted from 0, except in the header of a table. Cells are
-    /// separated by commas (`simple`) or by the frame of a table. The widths of such a table
-    /// are not compared.
+    /// In this zero-based cell of each line, except in a table's header. Cells are separated by
+    /// commas (`simple`) or by table borders. The column widths of such a table are not compared.
     Cell(usize),
 }
 
@@ -36,7 +34,7 @@ const INDEX: &str = "etcd writes entries of its own to the log: members' attribu
 const TERM: &str = "etcd begins at term 1 and elects in term 2, Balsa begins at 0";
 const HASH: &str = "etcd and Balsa hash their data in different formats";
 
-/// The cell with the duration in a table. In the format `simple` it is in a sentence without
+/// The table cell that holds the duration. The `simple` format prints it in a sentence without
 /// commas.
 const TOOK_CELL: usize = 2;
 

@@ -1,9 +1,8 @@
-//! Test that `etcdctl` prints the same output with Balsa as with etcd.
+//! Tests that `etcdctl` prints the same output with Balsa as with etcd.
 //!
-//! [`SHARED_SCRIPT`] is a list of invocations. They are run in this order against a new node of etcd,
-//! and then against a new node of Balsa with the same address and flags. So ids, revisions and
-//! counts must be equal, too. Standard output, standard error and the exit code are compared to
-//! the byte, except for the parts in [`masks`].
+//! The invocations in [`SHARED_SCRIPT`] run in order against a fresh etcd node, and then against a
+//! fresh Balsa node with the same address and flags, so ids, revisions and counts must match too.
+//! Stdout, stderr and the exit code are compared byte for byte, except for the parts in [`masks`].
 
 mod masks;
 pub mod wire;
@@ -54,7 +53,7 @@ async fn etcdctl_prints_the_same_with_balsa_as_with_etcd() {
     );
 }
 
-/// Runs all invocations against a new node of the program.
+/// Runs all invocations against a fresh node of the given binary.
 async fn run_all(program: &Path, endpoint: &str, invocations: &[Invocation]) -> Vec<Output> {
     let mut node = SingleNode::start(program, endpoint).await;
     let outputs = invocations.iter().map(|invocation| etcdctl(endpoint, invocation)).collect();
@@ -64,7 +63,7 @@ async fn run_all(program: &Path, endpoint: &str, invocations: &[Invocation]) -> 
 
 fn etcdctl(endpoint: &str, invocation: &Invocation) -> Output {
     let (host, _) = endpoint.split_once(':').expect("host:port");
-    // An address without a server.
+    // Nothing listens on this address.
     let nowhere = format!("{host}:2399");
     let mut command = Command::new(etcd_tools().join("etcdctl"));
     command.env_clear();
@@ -79,7 +78,7 @@ fn etcdctl(endpoint: &str, invocation: &Invocation) -> Output {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("etcdctl can be started");
     let mut stdin = child.stdin.take().expect("is piped");
-    // This fails if `etcdctl` ends without reading its input. That is no error.
+    // This fails, harmlessly, if `etcdctl` exits without reading its input.
     let _ = stdin.write_all(invocation.stdin.as_bytes());
     drop(stdin);
     child.wait_with_output().expect("etcdctl ends")

@@ -1,9 +1,9 @@
-//! A small decoder for protobuf, which removes the term from an answer.
+//! A minimal protobuf decoder that strips the term from a response.
 
-/// The number of the field `header` in an answer.
+/// The field number of `header` in a response.
 const HEADER: u64 = 1;
 
-/// The number of the field `raft_term` in a header.
+/// The field number of `raft_term` in a header.
 const TERM: u64 = 4;
 
 /// Returns the message without the term in its header; `None` if it is not a valid message.
@@ -57,7 +57,7 @@ fn fields(mut rest: &[u8]) -> Option<Vec<Field<'_>>> {
     Some(fields)
 }
 
-/// Decodes a variable-length number. Returns it with the remaining bytes.
+/// Decodes a varint. Returns its value and the remaining bytes.
 fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (place, byte) in bytes.iter().enumerate().take(10) {

@@ -11,10 +11,11 @@ use rcgen::{
 
 use super::TestCluster;
 
-/// The address that connections on loopback come from.
+/// The source address of loopback connections.
 pub const SOURCE: &str = "127.0.0.1";
 
-/// A certificate authority. It writes `NAME.pem` and `NAME.key` into a directory, for itself too.
+/// A certificate authority. Writes `NAME.pem` and `NAME.key` for each certificate, including its
+/// own.
 pub struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
@@ -25,7 +26,7 @@ impl Ca {
         Ca::new_with(directory, name, |_| {})
     }
 
-    /// As [`Ca::new`], with changed parameters.
+    /// Like [`Ca::new`], with custom parameters.
     pub fn new_with(directory: &Path, name: &str, change: fn(&mut CertificateParams)) -> Ca {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -38,7 +39,7 @@ impl Ca {
         ca
     }
 
-    /// A CA that this one has certified.
+    /// An intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str) -> Ca {
         let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -55,7 +56,7 @@ impl Ca {
         self.issue_with(name, hosts, |_| {});
     }
 
-    /// As [`Ca::issue`], with changed parameters.
+    /// Like [`Ca::issue`], with custom parameters.
     pub fn issue_with(&self, name: &str, hosts: &[&str], change: fn(&mut CertificateParams)) {
         let (mut params, key) = (params(name, hosts), KeyPair::generate().expect("a key"));
         change(&mut params);
@@ -64,7 +65,7 @@ impl Ca {
         self.write(&format!("{name}.key"), key.serialize_pem());
     }
 
-    /// Writes a list that revokes these certificates, as `crl.der` and as `crl.pem`.
+    /// Writes a CRL that revokes these certificates, as `crl.der` and as `crl.pem`.
     pub fn revoke(&self, names: &[&str]) {
         let revoked = |name: &&str| RevokedCertParams {
             serial_number: SerialNumber::from_slice(name.as_bytes()),
@@ -100,12 +101,12 @@ fn params(name: &str, hosts: &[&str]) -> CertificateParams {
     params
 }
 
-/// Makes a certificate one that has expired.
+/// Makes a certificate expired.
 pub fn expire(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
 }
 
-/// Makes a certificate one that only servers may use.
+/// Restricts a certificate to server authentication.
 pub fn for_servers(params: &mut CertificateParams) {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 }
@@ -116,7 +117,7 @@ impl TestCluster {
         self.endpoints()[0].split(':').next().expect("host:port").to_owned()
     }
 
-    /// Where a node serves clients with TLS, as `host:port`. The harness uses its plain port.
+    /// A node's TLS client endpoint, as `host:port`. The harness itself uses the plaintext port.
     pub fn tls_endpoint(&self, node: usize) -> String {
         format!("{}:{}", self.ip(), 2479 + node)
     }
@@ -137,7 +138,7 @@ impl TestCluster {
         ca.issue(&format!("node{node}"), &[&self.ip(), SOURCE]);
     }
 
-    /// Gives a node a certificate for both ports, and lets it trust the CAs in `ca.pem`.
+    /// Gives a node a certificate for both ports, and makes it trust the CAs in `ca.pem`.
     pub fn add_certificates(&mut self, ca: &Ca, node: usize) {
         self.issue_for(ca, node);
         for prefix in ["", "peer-"] {
@@ -149,7 +150,7 @@ impl TestCluster {
         }
     }
 
-    /// Lets all nodes use `https` between them, and serve clients at their TLS endpoints too.
+    /// Switches peer traffic to `https`, and makes all nodes serve their TLS client endpoints too.
     pub fn use_https(&mut self) {
         let member = |node| format!("n{}={}", node + 1, self.tls_peer_url(node));
         let members = (0..self.size()).map(member).collect::<Vec<_>>().join(",");

@@ -13,7 +13,7 @@ use super::{STEP_TIMEOUT, programs};
 
 /// A [`Cluster`] with a temporary directory. Creating one waits for the test's turn to run.
 ///
-/// The methods number the nodes from 0. The names of nodes, directories and logs have numbers from 1.
+/// Methods number the nodes from 0; the names of nodes, directories and logs count from 1.
 pub struct TestCluster {
     cluster: Cluster,
     directory: TempDir,
@@ -22,32 +22,32 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts nodes of the tested program with these additional flags, and waits until they
-    /// serve.
+    /// Starts nodes of the binary under test with these extra flags, and waits until they are
+    /// ready.
     pub async fn start(nodes: usize, args: &[&str]) -> Self {
         Self::start_with_env(nodes, args, &[]).await
     }
 
-    /// As [`start`](Self::start), with nodes of another program.
+    /// Like [`start`](Self::start), with a different binary.
     pub async fn start_on(program: &Path, nodes: usize, args: &[&str]) -> Self {
         let mut cluster = Self::unstarted_on(program, nodes, args, &[]);
         cluster.start_all().await;
         cluster
     }
 
-    /// As [`start`](Self::start), with these variables in the nodes' environment.
+    /// Like [`start`](Self::start), with extra environment variables.
     pub async fn start_with_env(nodes: usize, args: &[&str], env: &[(&str, OsString)]) -> Self {
         let mut cluster = Self::unstarted(nodes, args, env);
         cluster.start_all().await;
         cluster
     }
 
-    /// Nodes that are not started yet.
+    /// Creates a cluster without starting its nodes.
     pub fn unstarted(nodes: usize, args: &[&str], env: &[(&str, OsString)]) -> Self {
         Self::unstarted_on(&programs::balsa(), nodes, args, env)
     }
 
-    /// As [`unstarted`](Self::unstarted), with nodes of another program.
+    /// Like [`unstarted`](Self::unstarted), with a different binary.
     pub fn unstarted_on(
         program: &Path,
         nodes: usize,
@@ -66,7 +66,7 @@ impl TestCluster {
         Self { cluster, directory, _permit: permit }
     }
 
-    /// The directory with the data and the logs of the nodes.
+    /// The directory that holds the nodes' data and logs.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -92,18 +92,18 @@ impl TestCluster {
         .expect("the line comes");
     }
 
-    /// Starts the nodes that do not run and waits until all serve.
+    /// Starts the stopped nodes and waits until all are ready.
     pub async fn start_all(&mut self) {
         self.try_start_all().await.expect("nodes start and serve");
     }
 
-    /// As [`start_all`](Self::start_all), for nodes that may fail to start.
+    /// Like [`start_all`](Self::start_all), for nodes that may fail to start.
     pub async fn try_start_all(&mut self) -> Result<(), ProcessError> {
         self.cluster.start()?;
         self.cluster.ready(STEP_TIMEOUT).await
     }
 
-    /// Starts a node, unless it runs already, and waits until it serves.
+    /// Starts a node unless it is already running, and waits until it is ready.
     pub async fn start_node(&mut self, node: usize) {
         self.process(node).start().expect("the node starts");
         self.cluster.ready_node(node, STEP_TIMEOUT).await.expect("the node serves");

@@ -1,4 +1,4 @@
-//! The links of the simulated network, with their faults: cut, slow or damaging data.
+//! The links of the simulated network, which can be cut, slow or corrupt data.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,10 +10,10 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The largest number of bytes that are relayed at a time.
+/// The maximum size of a relayed chunk.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The largest number of pieces in flight on one connection.
+/// The maximum number of chunks in flight on one connection.
 const MAX_PIECES: usize = 1024;
 
 /// The links with faults, as (from, to).
@@ -22,13 +22,13 @@ pub type Links = BTreeMap<(usize, usize), Link>;
 /// The faults of a link from one node to another. The opposite direction is another link.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Link {
-    /// Data waits until the link is no longer cut.
+    /// While the link is cut, data is held back.
     pub is_cut: bool,
-    /// By how much all data is delayed.
+    /// The latency added to all data.
     pub delay: Duration,
     /// The bandwidth of each connection; unlimited if `None`.
     pub bytes_per_second: Option<u64>,
-    /// One bit is flipped in one of this many pieces; never if `None`.
+    /// One bit is flipped in one of this many chunks; never if `None`.
     pub flips_one_in: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ pub async fn relay(
                 return;
             }
         }
-        // On a cut link, the end of the connection must wait, too.
+        // A cut link holds back the close, too.
         until_not_cut(&mut links, link).await;
     };
     tokio::select! {
@@ -82,7 +82,7 @@ async fn until_not_cut(links: &mut watch::Receiver<Links>, link: (usize, usize))
     Some(links.get(&link).copied().unwrap_or_default())
 }
 
-/// Flips a bit of one in `one_in` pieces on average.
+/// Flips a bit in one of every `one_in` chunks, on average.
 fn flip_bit(piece: &mut [u8], one_in: u64, random: &Mutex<Random>) {
     let mut random = random.lock().unwrap_or_else(PoisonError::into_inner);
     if random.one_in(one_in) {

@@ -15,12 +15,11 @@ use super::{CALL_TIMEOUT, POLL_INTERVAL, Record, STEP_TIMEOUT};
 /// The prefix of all keys that a load writes.
 pub const PREFIX: &str = "load/";
 
-/// How long a client waits after a failed write.
+/// A client's backoff after a failed write.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
 
-/// Clients that write to a cluster. Each client writes one key after the other; every write has
-/// its own key and value. A failed write is not repeated, and the client then uses the next
-/// node.
+/// Clients that write to a cluster. Each client writes sequentially, and every write has a unique
+/// key and value. A failed write is not retried; the client moves on to the next node.
 pub struct Load {
     clients: JoinSet<Record>,
     shared: Arc<Shared>,
@@ -79,7 +78,7 @@ impl Load {
         Self::start_with_timeout(name, endpoints, clients, CALL_TIMEOUT)
     }
 
-    /// As [`start`](Self::start), with another timeout for each write.
+    /// Like [`start`](Self::start), with a custom write timeout.
     pub fn start_with_timeout(
         name: &str,
         endpoints: &[String],
@@ -128,8 +127,8 @@ impl Load {
         self.shared.failed.load(Ordering::Relaxed)
     }
 
-    /// Lets all clients use these nodes from now on. Waits until no client has an unfinished
-    /// write on another node, so that a test can then remove that node.
+    /// Switches all clients to these nodes. Waits until no write is in flight on any other node, so
+    /// that the test can then remove such a node.
     pub async fn move_to(&self, endpoints: &[String]) {
         *lock(&self.shared.nodes) = connections(endpoints);
         let version = {
@@ -144,8 +143,8 @@ impl Load {
         }
     }
 
-    /// The longest time without an acknowledged write since `since`. The gap that contains
-    /// `since` counts as a whole.
+    /// The longest gap between acknowledged writes since `since`. The gap that contains `since`
+    /// counts in full.
     pub fn longest_gap(&self, since: Instant) -> Duration {
         let times = lock(&self.shared.times);
         let first = times.partition_point(|time| *time <= since).saturating_sub(1);
@@ -170,7 +169,7 @@ impl Load {
     }
 }
 
-/// Writes one key after the other. `name` is the prefix of the keys.
+/// Writes keys sequentially, with `name` as their prefix.
 async fn write_until_stopped(
     name: String,
     client: usize,

@@ -1,10 +1,10 @@
-//! Shared code of the process tests.
+//! The harness for the process tests.
 //!
-//! A [`TestCluster`] runs nodes as processes, with their data in a temporary directory. When it is
-//! dropped, it kills the processes and removes the directory; if the test failed, it first prints
-//! the ends of all logs. A [`Load`] writes to the cluster from many clients and returns a
-//! [`Record`] of its writes. [`TestCluster::verify`] checks that every node has all
-//! acknowledged writes. Tests run in parallel unless they call [`run_alone`].
+//! A [`TestCluster`] runs nodes as processes, with their data in a temporary directory. On drop, it
+//! kills the processes and removes the directory; if the test failed, it first prints the tail of
+//! each log. A [`Load`] writes to the cluster from many clients and returns a [`Record`] of its
+//! writes. [`TestCluster::verify`] checks that every node has all acknowledged writes. Tests run in
+//! parallel unless they call [`run_alone`].
 
 pub mod certificates;
 mod cluster;
@@ -42,10 +42,9 @@ pub const FULL_SUITE: bool = cfg!(feature = "rocksdb");
 /// How often a waiting test checks its condition. Spinning would take a core from the nodes.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The longest time for one step of a test. It only ends tests that hang; no test measures
-/// speed with it.
+/// The timeout for one step of a test. It only catches hangs; no test measures speed with it.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The timeout of one client call. It is longer than the timeout in the node, so the client
-/// gets the node's error, which says whether a write was done.
+/// The timeout for one client call. It exceeds the node's own timeout, so the client gets the
+/// node's error, which tells whether a write took effect.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);

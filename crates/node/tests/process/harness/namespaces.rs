@@ -17,7 +17,7 @@ const IN_NETWORK_NAMESPACE: &str = "BALSA_TEST_IN_NETWORK_NAMESPACE";
 
 const NEW_USER_NAMESPACE: [&str; 2] = ["--user", "--map-root-user"];
 
-/// Whether a user namespace is used to gain permissions. If not, this process already has them.
+/// Whether a user namespace is needed for the permissions. If not, this process already has them.
 static USES_USER_NAMESPACE: LazyLock<bool> = LazyLock::new(|| {
     let probe = |flags: &[&str]| {
         let mut unshare = Command::new("unshare");

@@ -1,5 +1,5 @@
-//! A simulated network between the nodes of a [`TestCluster`]. Tests can cut its links, make
-//! them slow or let them damage data.
+//! A simulated network between the nodes of a [`TestCluster`]. Tests can cut its links, slow them
+//! down or make them corrupt data.
 //!
 //! ```text
 //!   node 1 ──dials──▶ relay of node 2 ──dials──▶ node 2
@@ -24,13 +24,13 @@ use tokio::task::{AbortHandle, JoinHandle};
 use super::TestCluster;
 use super::link::{self, Link, Links};
 
-/// The seed of the random damage.
+/// The seed for random corruption.
 const SEED: u64 = 17;
 
 /// The difference between the port on which a node listens and the port that its peers dial.
 const PORT_OFFSET: u16 = 1000;
 
-/// Relays between all nodes of a cluster. They end when it is dropped.
+/// Relays between all nodes of a cluster. They stop on drop.
 pub struct Network {
     /// For each node, the address that its peers dial and the address on which it listens.
     addresses: Vec<(SocketAddr, SocketAddr)>,
@@ -39,7 +39,7 @@ pub struct Network {
 }
 
 struct Shared {
-    /// The data directory of each node. A process is recognized by it.
+    /// Each node's data directory, which identifies its process.
     directories: Vec<PathBuf>,
     links: watch::Sender<Links>,
     random: Mutex<Random>,
@@ -121,8 +121,8 @@ impl Network {
         self.shared.links.send_replace(Links::new());
     }
 
-    /// Closes all connections from one node to another. From then on, the other node can be
-    /// reached by no node until [`accept`](Self::accept).
+    /// Closes all connections from one node to another. No node can then connect to `to` until
+    /// [`accept`](Self::accept) is called.
     pub fn reject(&mut self, from: usize, to: usize) {
         if let Some(relay) = self.relays[to].take() {
             relay.abort();
@@ -134,7 +134,7 @@ impl Network {
         }
     }
 
-    /// Lets the relay of a node accept connections.
+    /// Makes a node's relay accept connections.
     pub async fn accept(&mut self, to: usize) {
         let (advertised, listens_at) = self.addresses[to];
         let listener = TcpListener::bind(advertised).await.expect("the address is free");
@@ -156,8 +156,8 @@ impl Drop for Network {
 }
 
 impl Shared {
-    /// Starts to relay a connection to the node `to`, which listens at `listens_at`. If the other
-    /// end is already closed, the node that dialled is not known, and the connection is dropped.
+    /// Starts relaying a connection to node `to`, which listens at `listens_at`. If the other end
+    /// has already closed, the dialling node is unknown and the connection is dropped.
     fn relay(self: &Arc<Self>, incoming: TcpStream, to: usize, listens_at: SocketAddr) {
         let Ok(Some(from)) = dialler(&incoming, &self.directories) else { return };
         let shared = self.clone();
@@ -198,8 +198,8 @@ impl Shared {
     }
 }
 
-/// Lets a node listen for peers on another port than the one that it advertises. Returns both
-/// addresses: the advertised one and the real one.
+/// Moves a node's peer listener off the port that it advertises. Returns the advertised address and
+/// the real one.
 pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
     let at = args.iter().position(|arg| arg == "--listen-peer-urls").expect("it has a port");
     let url = args[at + 1].to_str().expect("a URL is text");
@@ -210,7 +210,7 @@ pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
     (advertised, listens_at)
 }
 
-/// The node whose process has the other end of a connection.
+/// The node whose process owns the other end of a connection.
 fn dialler(incoming: &TcpStream, directories: &[PathBuf]) -> io::Result<Option<usize>> {
     let Some(inode) = inode_of(incoming.peer_addr()?, incoming.local_addr()?)? else {
         return Ok(None);
@@ -218,7 +218,7 @@ fn dialler(incoming: &TcpStream, directories: &[PathBuf]) -> io::Result<Option<u
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     for entry in fs::read_dir("/proc")? {
         let process = entry?.path();
-        // This fails for processes that have ended, and for those of other users.
+        // This fails for processes that have exited or belong to other users.
         let Ok(command) = fs::read(process.join("cmdline")) else { continue };
         let node = directories.iter().position(|directory| has_argument(&command, directory));
         if node.is_some() && has_open(&process, &socket) {
@@ -239,7 +239,7 @@ fn has_open(process: &Path, socket: &Path) -> bool {
     files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|link| link == socket))
 }
 
-/// The inode of the socket with these ends, by `proc_net_tcp(5)`.
+/// The inode of the socket with these endpoints; see `proc_net_tcp(5)`.
 fn inode_of(own: SocketAddr, other: SocketAddr) -> io::Result<Option<u64>> {
     let ends = (hex(own), hex(other));
     let sockets = fs::read_to_string("/proc/net/tcp")?;

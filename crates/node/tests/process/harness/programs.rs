@@ -1,4 +1,4 @@
-//! Finds or builds the programs and libraries that the tests use.
+//! Finds or builds the binaries and libraries that the tests use.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -8,16 +8,16 @@ use tempfile::NamedTempFile;
 use testkit::binaries::build_with_script;
 use testkit::repository;
 
-/// This environment variable selects another program than `balsa` for the tests.
+/// The environment variable that selects a binary other than `balsa` for the tests.
 const OTHER_PROGRAM: &str = "PROCESS_TESTS_ON";
 
-/// The node program that is tested.
+/// The server binary under test.
 pub fn balsa() -> PathBuf {
     env::var_os(OTHER_PROGRAM).map_or_else(|| env!("CARGO_BIN_EXE_balsa").into(), PathBuf::from)
 }
 
-/// The program of the previous format version: the one in the environment variable
-/// `PREVIOUS_BALSA`, or one that is built from the history of the repository.
+/// The binary of the previous format version: taken from the environment variable `PREVIOUS_BALSA`,
+/// or else built from the repository's history.
 pub fn previous_balsa() -> PathBuf {
     env::var_os("PREVIOUS_BALSA").map_or_else(|| build_with_script("previous"), PathBuf::from)
 }

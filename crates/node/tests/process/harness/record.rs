@@ -15,7 +15,7 @@ pub struct Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Write {
     value: Bytes,
-    /// Whether the node acknowledged it. If not, it may be done or not.
+    /// Whether the node acknowledged the write. If not, its outcome is unknown.
     is_acknowledged: bool,
 }
 
@@ -26,7 +26,7 @@ impl Record {
         assert_eq!(known, None, "each write has its own key");
     }
 
-    /// Adds all writes of another record, none of which is in this one.
+    /// Merges another record, whose keys must be disjoint from this one's.
     pub fn join(&mut self, other: Record) {
         for (key, write) in other.writes {
             self.add(key, write.value, write.is_acknowledged);
@@ -43,8 +43,8 @@ impl Record {
         self.writes.len() - self.acknowledged()
     }
 
-    /// Compares the record with the contents of a store. Every acknowledged write must be
-    /// there, no other keys, and every value must be the written one. Returns the first errors.
+    /// Compares the record with a store's contents: every acknowledged write must be present, with
+    /// no unknown keys and no wrong values. Returns the first errors.
     pub fn compare(&self, store: &BTreeMap<Bytes, Bytes>) -> Vec<String> {
         let lost = self
             .writes

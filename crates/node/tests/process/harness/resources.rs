@@ -1,11 +1,10 @@
-//! Limits and measurements of the resources of a process.
+//! Resource limits and measurements for a process.
 
 use std::fs;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
 
-/// Raises the limit of open files for this process and the nodes that it starts, as far as the
-/// system allows.
+/// Raises the open file limit to the hard limit, for this process and the nodes that it starts.
 pub fn raise_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
@@ -17,7 +16,7 @@ pub fn lower_priority() {
     setpriority_process(None, 19).expect("the priority can be lowered");
 }
 
-/// The largest resident memory of a process so far, in bytes; see `proc_pid_status(5)`.
+/// The peak resident memory of a process, in bytes; see `proc_pid_status(5)`.
 pub fn peak_memory(pid: u32) -> u64 {
     read_status(pid, "VmHWM:")
 }

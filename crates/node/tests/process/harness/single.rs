@@ -11,12 +11,12 @@ use tempfile::TempDir;
 use super::schedule::{Permit, run_shared};
 use super::{CALL_TIMEOUT, STEP_TIMEOUT};
 
-/// The interval of the checks whether a node has started.
+/// How often to poll whether a node has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A new node with the default settings of etcd, except for its addresses. The flag for etcd's
-/// default quota is needed because Balsa has no default quota. Nodes of etcd and of Balsa get the
-/// same ids, because both compute them from the name and the peer URL.
+/// A fresh node with etcd's default settings, except for its addresses. The quota is set explicitly
+/// because Balsa has no default quota. etcd and Balsa nodes get the same ids, because both derive
+/// them from the name and the peer URL.
 pub struct SingleNode {
     process: Process,
     _directory: TempDir,
@@ -45,11 +45,11 @@ impl SingleNode {
         SingleNode { process, _directory: directory, _permit: permit }
     }
 
-    /// Checks that it still runs.
+    /// Checks that the node is still running.
     ///
     /// # Errors
     ///
-    /// If it ended by itself.
+    /// If the node has exited.
     pub fn check(&mut self) -> Result<(), ProcessError> {
         self.process.check()
     }

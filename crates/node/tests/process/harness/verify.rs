@@ -49,8 +49,8 @@ impl TestCluster {
         record.compare(&self.read_all(first, revision).await)
     }
 
-    /// Waits until each node has applied all acknowledged writes, by a linearizable read on
-    /// each node. Returns the newest revision.
+    /// Waits until every node has applied all acknowledged writes, using a linearizable read on
+    /// each. Returns the latest revision.
     async fn revision_on_all(&mut self) -> i64 {
         let mut newest = 0;
         for node in self.running() {

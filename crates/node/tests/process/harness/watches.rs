@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 use super::STEP_TIMEOUT;
 
-/// The revision of the first write to a new cluster.
+/// The revision of the first write to a fresh cluster.
 pub const FIRST_REVISION: i64 = 2;
 
 /// A stream of watches.
@@ -38,7 +38,7 @@ impl Watches {
         self.requests.send(request).expect("the stream is open");
     }
 
-    /// The next answer. This can be cancelled without loss.
+    /// The next response. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         let answer = timeout(STEP_TIMEOUT, self.answers.message()).await;
         answer.expect("an answer comes in time")?.ok_or_else(|| Status::aborted("it has ended"))
@@ -54,8 +54,8 @@ async fn try_connect(endpoint: &str) -> Result<Channel, tonic::transport::Error>
     Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL").connect().await
 }
 
-/// A client that watches all keys, and continues at another member when its member is killed.
-/// Each revision must have exactly one event.
+/// A client that watches all keys, and fails over when its member is killed. Each revision must
+/// have exactly one event.
 pub struct WatchingClient {
     endpoints: Vec<String>,
     member: usize,
@@ -65,12 +65,12 @@ pub struct WatchingClient {
 }
 
 impl WatchingClient {
-    /// A client that begins with revision `next`, at the first endpoint.
+    /// A client that starts at revision `next`, on the first endpoint.
     pub fn new(endpoints: Vec<String>, next: i64) -> WatchingClient {
         WatchingClient { endpoints, member: 0, watches: None, next }
     }
 
-    /// The member that it uses.
+    /// The member that the client is using.
     pub fn member(&self) -> usize {
         self.member
     }

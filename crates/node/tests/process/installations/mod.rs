@@ -10,21 +10,21 @@ use tonic::Status;
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, library, run_alone};
 
-/// How often the others take a snapshot, in entries.
+/// The snapshot interval of the other members, in entries.
 const SNAPSHOT_COUNT: &str = "1000";
 
-/// The writes that the stopped member misses, so many that it needs a snapshot: their number, how
-/// many run at the same time, and the bytes of each.
+/// The writes that the stopped member misses, enough to need a snapshot: their count, concurrency
+/// and size in bytes.
 const MISSED: (usize, usize, usize) = (8_000, 64, 2_048);
 
-/// The longest time without a write.
+/// The longest allowed write gap.
 const LONGEST_GAP: Duration = Duration::from_secs(1);
 
 /// The metric that counts installed snapshots.
 pub const INSTALLED: &str = "balsa_snapshots_installed_total";
 
-/// Pauses the installation of a snapshot on a node until the test releases it. The node runs
-/// with the library `hold.c`, which does this (`LD_PRELOAD`).
+/// Pauses a node's snapshot installation until the test releases it, by preloading `hold.c`
+/// (`LD_PRELOAD`).
 pub struct PausedInstallation(TempDir);
 
 impl PausedInstallation {
@@ -109,7 +109,7 @@ async fn write_for(load: &Load, time: Duration) {
     }
 }
 
-/// Writes so much that a member that is down needs a snapshot.
+/// Writes enough that a stopped member will need a snapshot.
 pub async fn write_missed_entries(cluster: &mut TestCluster, leader: usize) {
     let (writes, at_once, bytes) = MISSED;
     let connection = cluster.connection(leader);

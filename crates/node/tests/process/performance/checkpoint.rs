@@ -31,10 +31,10 @@ const SNAPSHOT_COUNT: &str = "40000";
 /// Writes within this time before and after the end of the checkpoint count as affected by it.
 const AROUND: Duration = Duration::from_secs(2);
 
-/// The shortest time without a checkpoint before the measured one.
+/// The minimum time without a checkpoint before the measured one.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// The interval of the checks whether a checkpoint was taken.
+/// How often to poll for a checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The p99 of the writes around the checkpoint may be at most this many times the p99 before it.
@@ -77,9 +77,9 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     assert!(p99_around <= p99_before.mul_f64(MAX_FACTOR), "it rose from {p99_before:?}");
 }
 
-/// Waits for a checkpoint without another one shortly before it. Filling the store causes some
-/// checkpoints, because the log becomes large. Returns the begin of the time without
-/// checkpoints, and the end of this checkpoint.
+/// Waits for a checkpoint that follows a quiet period; filling the store triggers some checkpoints,
+/// because the log grows large. Returns the start of the quiet period and the end of the
+/// checkpoint.
 async fn next_checkpoint(cluster: &TestCluster, leader: usize) -> (Instant, Instant) {
     let began = Instant::now();
     let (mut count, mut quiet_since) =
@@ -121,7 +121,7 @@ async fn write(
     calls
 }
 
-/// The 99th percentile of the times.
+/// The p99 latency.
 fn p99(mut calls: Vec<Call>) -> Duration {
     assert!(calls.len() >= 1_000, "{} calls are too few for a p99", calls.len());
     calls.sort_unstable_by_key(|call| call.took);
@@ -151,7 +151,7 @@ async fn fill_store(cluster: &TestCluster, leader: usize) {
     writers.join_all().await;
 }
 
-/// A put with a pseudorandom value, which cannot be compressed.
+/// A put with an incompressible, pseudorandom value.
 fn filling_put(number: u64) -> RequestOp {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut value = Vec::with_capacity(VALUE_BYTES);

@@ -8,7 +8,7 @@ use crate::harness::{CALL_TIMEOUT, TestCluster, run_alone};
 /// The number of reads.
 const READS: usize = 100;
 
-/// The largest allowed number of heartbeat rounds.
+/// The maximum number of heartbeat rounds.
 const MAX_ROUNDS: f64 = 20.0;
 
 /// The metric that counts the leader's heartbeat rounds for reads.
@@ -17,11 +17,11 @@ const READ_ROUNDS: &str = "balsa_read_index_rounds_total";
 /// The metric that counts the ranges that a node has served.
 const RANGES: &str = "etcd_mvcc_range_total";
 
-/// A hundred linearizable reads at the same time on the leader must need few heartbeat rounds. One
-/// after the other, each read needs a round, which shows that the rounds are counted.
+/// 100 concurrent linearizable reads on the leader must share few heartbeat rounds. Sequential
+/// reads need one round each, which shows that the rounds are counted.
 ///
-/// On a follower in a cluster of three, reads need no heartbeats: the follower's request shows that
-/// it still follows this leader, and the two are a majority. The leader must not read its store.
+/// In a cluster of three, a follower's reads need no heartbeats: its request shows that it still
+/// follows this leader, and the two form a quorum. The leader must not read its store.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_reads_share_heartbeat_rounds() {
     let _alone = run_alone();

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{Load, STEP_TIMEOUT, TestCluster, run_alone};
 
-/// The longest time in which a leader must stop while clients write.
+/// The deadline for a leader to stop under load.
 const MAX_STOP: Duration = Duration::from_secs(3);
 
 /// The election timeout. If the leader did not transfer its leadership, there would be no
 /// leader for at least this time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval of the checks whether writes continue.
+/// How often to poll for write progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The leader gets SIGTERM while clients write. It must transfer its leadership and exit soon
@@ -89,8 +89,7 @@ async fn a_member_with_a_deleted_directory_does_not_start() {
     println!("a wiped member was rejected while the others took {} writes", record.acknowledged());
 }
 
-/// Waits until the storage ids of the members are recorded. This is the first change of the
-/// membership.
+/// Waits until the members' storage ids are recorded, which is the first membership change.
 async fn wait_until_directories_are_recorded(cluster: &mut TestCluster, leader: usize) {
     let log = cluster.process(leader).spec().log.clone();
     cluster

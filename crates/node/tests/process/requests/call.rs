@@ -1,4 +1,4 @@
-//! Sends one HTTP/2 request, valid or not, and returns the answer in a comparable form.
+//! Sends one HTTP/2 request, valid or not, and returns the response in a comparable form.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -17,7 +17,7 @@ use tower_service::Service;
 
 use crate::etcdctl::wire;
 
-/// How long a test waits for an answer. Some requests get none.
+/// How long to wait for a response. Some requests get none.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A test case: one request, which may be invalid.
@@ -28,18 +28,18 @@ pub struct Row {
     method: Method,
     path: String,
     headers: BTreeMap<&'static str, &'static str>,
-    /// The whole body, with the frames of gRPC.
+    /// The whole body, including gRPC framing.
     body: Bytes,
 }
 
-/// The answer of a node.
+/// A node's response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The HTTP status.
     pub http: u16,
-    /// The gRPC code and message; `None` if it is not a gRPC answer.
+    /// The gRPC code and message; `None` for a non-gRPC response.
     pub status: Option<(tonic::Code, String)>,
-    /// The rest of the answer, without the term in the header.
+    /// The rest of the response, without the term in the header.
     pub answer: String,
 }
 
@@ -61,26 +61,26 @@ impl Row {
         }
     }
 
-    /// The same with another header.
+    /// Sets a header.
     pub fn with(mut self, name: &'static str, value: &'static str) -> Row {
         self.headers.insert(name, value);
         self
     }
 
-    /// The same without a header.
+    /// Removes a header.
     pub fn without(mut self, name: &'static str) -> Row {
         self.headers.remove(name);
         self
     }
 
-    /// The same with another HTTP method.
+    /// Sets the HTTP method.
     pub fn with_method(mut self, method: Method) -> Row {
         self.method = method;
         self
     }
 
-    /// Sends the request to a node. If the connection ends without an answer, the outcome says
-    /// so.
+    /// Sends the request to a node. The outcome records a connection that closes without a
+    /// response.
     pub async fn send(&self, channel: &mut Channel) -> Outcome {
         let mut request = Request::new(Body::new(axum::body::Body::from(self.body.clone())));
         *request.method_mut() = self.method.clone();
@@ -136,8 +136,8 @@ fn status(headers: &HeaderMap) -> Option<(tonic::Code, String)> {
     Some((status.code(), status.message().replace('\u{a0}', " ")))
 }
 
-/// The messages of an answer, each without the term. Each message of a `RangeStream` contains a
-/// `RangeResponse` as its first field; that is what is compared.
+/// The messages of a response, each without the term. For a `RangeStream`, only the `RangeResponse`
+/// in each message's first field is compared.
 fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
     let mut all = Vec::new();
     while let Some((head, rest)) = bytes.split_at_checked(5) {
@@ -152,7 +152,7 @@ fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
     all.join("; ")
 }
 
-/// The text of an answer that is not from gRPC.
+/// The text of a non-gRPC response.
 fn text(headers: &HeaderMap, bytes: &[u8]) -> String {
     let kind = headers.get("content-type").map(|kind| String::from_utf8_lossy(kind.as_bytes()));
     format!("{}: {}", kind.unwrap_or_default(), bytes.escape_ascii())

@@ -1,5 +1,5 @@
-//! The allowed differences between the answers of Balsa and etcd, each with its reason. An
-//! entry that is no longer needed is an error.
+//! The allowed differences between Balsa's and etcd's responses, each with its reason. A stale
+//! entry fails the test.
 
 use super::call::Outcome;
 
@@ -8,7 +8,7 @@ use super::call::Outcome;
 enum Scope {
     /// The message. The code must be equal.
     Message,
-    /// The whole answer.
+    /// The whole response.
     Answer,
 }
 
@@ -20,7 +20,7 @@ const STRICT: &str = "bytes after a message are an error in Balsa; etcd ignores 
 const KIND: &str = "a field of the wrong type is an error in Balsa; Go treats it as unknown";
 const GZIP: &str = "Balsa does not accept compressed messages, and says so";
 
-/// The test cases whose answers differ.
+/// The test cases whose responses differ.
 const DIFFERENCES: &[(&str, Scope, &str)] = &[
     ("range stream: limit 1 in order 0 by 1", Scope::Answer, BY_PIECE),
     ("message: a field of another kind", Scope::Answer, KIND),
@@ -32,7 +32,7 @@ const DIFFERENCES: &[(&str, Scope, &str)] = &[
     ("header: a known encoding of garbage", Scope::Answer, GZIP),
 ];
 
-/// Compares the answers to a test case.
+/// Compares the responses to a test case.
 pub fn compare(row: &str, etcd: &Outcome, balsa: &Outcome) -> Result<(), String> {
     let known = DIFFERENCES.iter().find(|(name, ..)| *name == row);
     let code = |outcome: &Outcome| outcome.status.as_ref().map(|(code, _)| *code);

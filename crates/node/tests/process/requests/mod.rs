@@ -1,8 +1,8 @@
-//! Tests that Balsa answers invalid and unusual requests as etcd does.
+//! Tests that Balsa responds to invalid and unusual requests as etcd does.
 //!
-//! All test cases (`rows`) are sent in order to a new node of etcd, and then to a new node of
-//! Balsa with the same address and flags. HTTP status, gRPC code, message and content must be
-//! equal, except for the [`differences`].
+//! All test cases (`rows`) are sent in order to a fresh etcd node, and then to a fresh Balsa node
+//! with the same address and flags. HTTP status, gRPC code, message and content must be equal,
+//! except for the [`differences`].
 
 mod call;
 mod differences;
@@ -33,7 +33,7 @@ async fn invalid_requests_are_answered_as_by_etcd() {
     assert!(wrong.is_empty(), "{} of {} differ:\n{}", wrong.len(), rows.len(), wrong.join("\n"));
 }
 
-/// Sends all requests to a new node of the program, each on its own connection, because some
+/// Sends all requests to a fresh node of the given binary, each on a new connection, because some
 /// close it.
 async fn send_all(program: &Path, endpoint: &str, rows: &[Row]) -> Vec<Outcome> {
     let mut node = SingleNode::start(program, endpoint).await;

@@ -19,7 +19,7 @@ const CONNECTIONS: u32 = 1_000;
 async fn tls_costs_no_more_cpu_time_than_in_etcd() {
     let _alone = run_alone();
     let programs = [balsa(), etcd_tools().join("etcd")];
-    // For each program, the averages without and with TLS.
+    // For each binary, the averages without and with TLS.
     let mut costs = [[[Duration::ZERO; 3]; 2]; 2];
     for _ in 0..ROUNDS {
         for (program, costs) in programs.iter().zip(&mut costs) {

@@ -37,7 +37,7 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
         assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
         load.wait_for_more_writes(WRITES).await;
     }
-    // The clients of the load have no TLS, so their port stays open for both.
+    // The load's clients use plaintext, so the client port keeps accepting both.
     for node in 0..3 {
         let flags = format!("--listen-peer-urls={}", cluster.tls_peer_url(node));
         restart(&mut cluster, &load, node, &flags).await;
@@ -76,7 +76,7 @@ async fn restart(cluster: &mut TestCluster, load: &Load, node: usize, flags: &st
     load.wait_for_more_writes(WRITES).await;
 }
 
-/// Waits until both ports of each node have reloaded their files so many times.
+/// Waits until both ports of each node have reloaded their files this many times.
 async fn wait_for_reloads(cluster: &mut TestCluster, load: &Load, times: usize) {
     for node in 0..3 {
         cluster.wait_for_log_lines(node, &["reloaded TLS files"], 2 * times).await;

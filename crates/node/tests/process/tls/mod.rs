@@ -1,6 +1,6 @@
 //! Tests of TLS: who may connect, and what happens when the files change.
 //!
-//! Most connections are made by `curl`, which has another implementation of TLS.
+//! Most connections are made by `curl`, which uses a different TLS implementation.
 
 mod cost;
 mod migration;
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
 use crate::harness::certificates::{Ca, SOURCE, expire, for_servers};
 
-/// Whether `curl` gets an answer. `cert` is the name of its certificate, or empty.
+/// Whether `curl` gets a response. `cert` names its client certificate, or is empty.
 fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
@@ -29,7 +29,7 @@ fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> b
     }
     let output = curl.output().expect("curl can be started: make deps");
     let error = String::from_utf8_lossy(&output.stderr);
-    // These codes mean that the test is wrong: an option, the port, the time or a file.
+    // These exit codes indicate a bug in the test: a bad option, port, timeout or file.
     assert!(!matches!(output.status.code(), Some(2 | 7 | 28 | 58 | 59 | 77)), "{error}");
     println!("{url} {cert} {options}: {}", error.trim());
     output.status.success()
@@ -133,7 +133,7 @@ async fn flags_limit_names_versions_and_cipher_suites() {
         .map(|suite| format!("--tls-max 1.2 --ciphers ECDHE-ECDSA-AES{suite}"));
     let suites =
         "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,TLS_RSA_WITH_AES_128_CBC_SHA";
-    // Flags, then certificate and options of a client that is accepted and of one that is not.
+    // Server flags, then the certificate and options of an accepted and of a rejected client.
     for (flags, accepted, rejected) in [
         ("--client-cert-allowed-hostname=x,a.example.test", ("wildcard", ""), ("client", "")),
         ("--client-cert-allowed-cn=x,client", ("client", ""), ("wildcard", "")),

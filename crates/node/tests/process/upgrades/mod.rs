@@ -1,4 +1,4 @@
-//! Tests of upgrades from the previous format version, and of the way back (docs/upgrades.md).
+//! Tests of upgrades from the previous format version, and of rollbacks (docs/upgrades.md).
 
 use std::env;
 use std::ffi::OsString;
@@ -15,12 +15,12 @@ use super::installations::INSTALLED;
 /// This directory.
 const HERE: &str = "tests/process/upgrades";
 const CLIENTS: usize = 12;
-/// A member misses this many values of 1 MiB while it is down, and then this many small writes. So it
-/// needs a snapshot.
+/// While down, a member misses this many 1 MiB values and then this many small writes, so it needs
+/// a snapshot.
 const MISSED: (usize, usize) = (5, 2_000);
 const SNAPSHOT_COUNT: [&str; 2] = ["--snapshot-count", "500"];
-/// The new members trace each write, so that the old ones get frames with a field that they do not
-/// know. There is no collector.
+/// The new members trace each write, so that the old ones get frames with an unknown field. There
+/// is no collector.
 const NEW_FLAGS: [&str; 3] = [
     "--enable-distributed-tracing",
     "--distributed-tracing-sampling-rate=1000000",
@@ -47,7 +47,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
     }
 }
 
-/// This program with a limit stands for the previous one.
+/// The current binary with a version limit stands in for the previous one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_under_load_is_upgraded_and_taken_back() {
     let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
@@ -60,7 +60,7 @@ async fn a_cluster_of_the_previous_program_is_upgraded_and_taken_back() {
     upgrade_and_take_back(Release { program: previous_balsa(), flags: Vec::new() }).await;
 }
 
-/// A program with the flags that only it gets.
+/// A binary and the flags specific to it.
 struct Release {
     program: PathBuf,
     flags: Vec<OsString>,
@@ -74,7 +74,8 @@ async fn upgrade_and_take_back(old: Release) {
     let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
     load.wait_for_writes(1_000).await;
 
-    // The leader is first, so that a new member follows an old leader, and then leads an old one.
+    // The leader goes first, so that a new member follows an old leader, and then leads old
+    // members.
     let first = cluster.wait_leader().await;
     let [second, third] = cluster.others(first)[..] else { panic!("there are three nodes") };
     replace(&mut cluster, &load, first, &old, &new).await;
@@ -101,7 +102,7 @@ async fn upgrade_and_take_back(old: Release) {
     cluster.verify(&record).await;
 }
 
-/// Stops a node, and starts it as another release. Its clients use the other nodes meanwhile.
+/// Restarts a node on another release. Its clients use the other nodes meanwhile.
 async fn replace(
     cluster: &mut TestCluster,
     load: &Load,

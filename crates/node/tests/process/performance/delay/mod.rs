@@ -1,4 +1,4 @@
-//! Tests that many writes are replicated at the same time when the network is slow.
+//! Tests that replication is pipelined on a high-latency network.
 
 mod proxy;
 
@@ -14,17 +14,17 @@ use crate::harness::{CALL_TIMEOUT, TestCluster, run_alone};
 /// The delay from one node to another.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
 
-/// The time of a message and its answer.
+/// The round-trip time.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// The number of writes that are sent at the same time.
+/// The number of concurrent writes.
 const PROPOSALS: usize = 200;
 
-/// The longest time for all of them.
+/// The deadline for all of the writes.
 const MAX_TIME: Duration = Duration::from_millis(400);
 
-/// With a delay of 50 ms in each direction, 200 writes at the same time must finish within four
-/// round trips. A single write takes one round trip, which shows that the delay works.
+/// With a one-way delay of 50 ms, 200 concurrent writes must finish within four round trips. A
+/// single write takes one round trip, which shows that the delay works.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_writes_at_once_take_few_round_trips() {
     let _alone = run_alone();

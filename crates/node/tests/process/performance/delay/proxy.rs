@@ -1,6 +1,4 @@
-//! A TCP proxy that delays all data by the same time.
-//!
-//! The bandwidth is not limited.
+//! A TCP proxy that adds a fixed latency, without limiting bandwidth.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-/// The largest number of bytes that are relayed at a time.
+/// The maximum size of a relayed chunk.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The largest number of pieces in flight on one connection.
+/// The maximum number of chunks in flight on one connection.
 const MAX_PIECES: usize = 4096;
 
 /// A running proxy. It stops when it is dropped.

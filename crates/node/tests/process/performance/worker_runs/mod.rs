@@ -21,7 +21,7 @@ const WRITES: usize = 40;
 /// The number of writes before the measurement, to fill caches.
 const WARM_UP: usize = 100;
 
-/// The interval of the checks whether all nodes have applied a write.
+/// How often to poll whether all nodes have applied a write.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A write on three idle nodes must cause exactly one sync on each node, and the syncs of the
@@ -52,13 +52,12 @@ async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
     println!(
         "{WRITES} writes: {single} with one sync per node, {overlapping} with syncs that overlap"
     );
-    // Other programs may sometimes delay a thread or a frame.
+    // Other processes may occasionally delay a thread or a frame.
     assert!(single * 10 >= WRITES * 9, "{single} of {WRITES} writes have one sync per node");
     assert!(overlapping * 2 > WRITES, "syncs overlap in {overlapping} of {WRITES} writes");
 }
 
-/// A write, with all runs of workers until all nodes have applied it. Times are in microseconds
-/// since 1970.
+/// A write, with all worker runs until every node has applied it. Times are in Unix microseconds.
 struct Write {
     sent: u64,
     answered: u64,

@@ -1,4 +1,4 @@
-//! Draws the runs of workers of several nodes on a common time axis.
+//! Draws the worker runs of several nodes on a common time axis.
 
 use std::fmt;
 
@@ -11,11 +11,11 @@ const NODES: [&str; 3] = ["leader", "follower 1", "follower 2"];
 
 /// One write, from the client's request until all nodes have applied it.
 pub struct Picture<'a> {
-    /// When the client sent it, in microseconds since 1970.
+    /// When the client sent the write, in Unix microseconds.
     pub sent: u64,
-    /// When the client received the answer.
+    /// When the client received the response.
     pub answered: u64,
-    /// The runs of workers, sorted by their begin.
+    /// The worker runs, sorted by start time.
     pub runs: &'a [Run],
 }
 
@@ -26,7 +26,7 @@ impl fmt::Display for Picture<'_> {
         for run in self.runs {
             let begin = run.begin - self.sent;
             let takes = run.end - run.begin;
-            // From the end of the run that caused this one until its begin.
+            // The delay between the run that caused this one and this run's start.
             let hand_off = match self.cause(run) {
                 Some(cause) => (run.begin - cause).to_string(),
                 None => String::new(),

@@ -1,4 +1,4 @@
-//! Reads the runs of workers from the logs of the nodes.
+//! Reads worker runs from the nodes' logs.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -7,16 +7,16 @@ use serde_json::Value;
 
 use crate::harness::TestCluster;
 
-/// A run of a worker. Times are in microseconds since 1970.
+/// A run of a worker. Times are in Unix microseconds.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// 0 is the leader; 1 and 2 are the followers.
     pub node: usize,
     /// The worker's name.
     pub worker: String,
-    /// When it began.
+    /// When the run started.
     pub begin: u64,
-    /// When it ended.
+    /// When the run ended.
     pub end: u64,
     /// The number of writes for the log worker in its output.
     pub writes: u64,
@@ -26,18 +26,18 @@ pub struct Run {
     pub apply: u64,
     /// The number of completions in its output.
     pub completions: u64,
-    /// The number of answers to clients in its output.
+    /// The number of client responses in its output.
     pub answers: u64,
 }
 
 impl Run {
-    /// Whether both run at the same time for a moment.
+    /// Whether the two runs overlap in time.
     pub fn overlaps(&self, other: &Run) -> bool {
         self.begin < other.end && other.begin < self.end
     }
 }
 
-/// The logs of all nodes, which are read while they grow.
+/// Tails the logs of all nodes.
 pub struct Trace {
     logs: Vec<Log>,
 }
@@ -61,7 +61,7 @@ impl Trace {
         Trace { logs: nodes.into_iter().map(open).collect() }
     }
 
-    /// All logged runs that began at this time or later, sorted by their begin.
+    /// All logged runs that started at or after this time, sorted by start time.
     pub fn runs_since(&mut self, moment: u64) -> Vec<Run> {
         let mut all = Vec::new();
         for (node, log) in self.logs.iter_mut().enumerate() {

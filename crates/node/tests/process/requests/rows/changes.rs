@@ -8,8 +8,8 @@ use super::Row;
 const MAX_REQUEST_BYTES: usize = 1536 << 10;
 /// The size limit of a message, in bytes.
 const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
-/// By how many bytes the sizes below differ from a limit. The tags, the lengths and the other field
-/// need fewer bytes.
+/// The margin between a limit and the sizes below, in bytes. It exceeds the overhead of the tags,
+/// the lengths and the other field.
 const MARGIN: usize = 256;
 
 /// All test cases of this file.

@@ -24,7 +24,7 @@ pub fn all() -> Vec<Row> {
         .concat()
 }
 
-/// The test cases that create the state. Their answers are compared, too.
+/// The test cases that create the state. Their responses are compared too.
 fn setup() -> Vec<Row> {
     let put = |key: &'static str, value: &'static str| {
         let put = PutRequest { key: key.into(), value: value.into(), ..Default::default() };

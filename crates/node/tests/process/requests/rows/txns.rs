@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 
 use super::Row;
 
-/// The largest number of steps in one branch.
+/// The maximum number of operations in one branch.
 const MAX_OPS: usize = 128;
 
 /// All test cases of this file.
@@ -40,12 +40,12 @@ fn delete(key: &'static str, end: &'static str) -> RequestOp {
     op(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
 }
 
-/// A transaction without comparisons, so these steps run.
+/// A transaction without comparisons, so these operations run.
 fn then(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, ..Default::default() }
 }
 
-/// A transaction without comparisons, so only the steps in `success` run.
+/// A transaction without comparisons, so only the operations in `success` run.
 fn both(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, failure, ..Default::default() }
 }
