@@ -37,13 +37,19 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     start(&mut cluster, &balsa(), "moved").await;
     guide.run_next(1, "", "");
     for node in 0..3 {
-        assert!(contents(&cluster, node, compacted).await == expected, "by a snapshot: {node}");
+        assert!(
+            contents(&cluster, node, compacted).await == expected,
+            "node {node} differs after a restore from a snapshot"
+        );
     }
 
     stop(&mut cluster);
     guide.run_next(3, "n", "converted");
     start(&mut cluster, &balsa(), "converted").await;
-    assert!(contents(&cluster, 1, compacted).await == expected, "from the data directory");
+    assert!(
+        contents(&cluster, 1, compacted).await == expected,
+        "data differs after an import from the data directory"
+    );
     mirror(&mut cluster, guide.commands.remove(0)).await;
 
     // The restored history can be extended and compacted.
@@ -67,22 +73,25 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
 
     stop(&mut cluster);
     guide.run_next(3, "back", "");
-    assert_eq!(guide.commands.len(), 0, "all commands have run");
+    assert_eq!(guide.commands.len(), 0, "some of the guide's commands did not run");
     start(&mut cluster, &etcd, "back").await;
-    assert!(contents(&cluster, 2, compacted).await == expected, "back in etcd");
+    assert!(
+        contents(&cluster, 2, compacted).await == expected,
+        "data differs after moving back to etcd"
+    );
     // bbolt can also modify the trees, and even empty them.
     let (key, range_end) = ("\0".into(), "\0".into());
     let deletion = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
-    cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("it is done");
+    cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("delete range");
     let endpoint = &cluster.endpoints()[0];
     let compact =
         format!("etcdctl --endpoints {endpoint} --command-timeout 100s compact --physical");
     succeed(cluster.directory(), &format!("{compact} {}", revision + 1));
-    cluster.ready(STEP_TIMEOUT).await.expect("all members still run");
+    cluster.ready(STEP_TIMEOUT).await.expect("members are still ready");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
+async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let (directory, endpoints) = (cluster.directory().to_owned(), cluster.endpoints());
     let before = Load::start("before", &endpoints, 8);
@@ -99,9 +108,9 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
         "[ \"$(head -c -32 db | openssl sha256 -binary | base64)\" = \"$(tail -c 32 db | base64)\" ]",
     );
     let status = succeed(&directory, "etcdutl snapshot status db -w json");
-    let status: serde_json::Value = serde_json::from_str(&status).expect("it is JSON");
-    let revision = status["revision"].as_i64().expect("it has a revision");
-    let saved = cluster.connection(0).range(all(revision), CALL_TIMEOUT).await.expect("a range");
+    let status: serde_json::Value = serde_json::from_str(&status).expect("parse status as JSON");
+    let revision = status["revision"].as_i64().expect("status has a revision");
+    let saved = cluster.connection(0).range(all(revision), CALL_TIMEOUT).await.expect("range read");
     assert_eq!(status["totalKey"], saved.count);
     let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
     assert_eq!(keys.count(), record.acknowledged());
@@ -110,8 +119,8 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
     stop(&mut cluster);
     succeed(&directory, "balsa restore db --name n1 --data-dir alone1");
     use_dirs(&mut cluster, &balsa(), "alone");
-    cluster.process(0).start().expect("it starts");
-    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("it ends").code(), Some(1));
+    cluster.process(0).start().expect("start process");
+    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("process exits").code(), Some(1));
     assert!(cluster.log(0).contains("was restored for the member n1 of n1=http://localhost:2380"));
 
     // The third member gets different data.
@@ -122,26 +131,26 @@ async fn a_backup_under_load_is_valid_and_founds_a_cluster_that_grows() {
         succeed(&directory, &format!("balsa restore db {member} {flags}"));
     }
     use_dirs(&mut cluster, &balsa(), "new");
-    cluster.start().expect("the nodes start");
+    cluster.start().expect("start nodes");
     cluster.wait_for_log(2, &["handshake rejected", "cluster"]).await;
     cluster.kill_node(2);
-    cluster.ready(STEP_TIMEOUT).await.expect("the others serve");
+    cluster.ready(STEP_TIMEOUT).await.expect("other nodes become ready");
 
     // Replace it with an empty member.
     let (mut connection, url) = (cluster.connection(0), cluster.peer_url(2));
-    let members = connection.members(CALL_TIMEOUT).await.expect("a list");
-    let third = members.iter().find(|member| member.name == "n3").expect("it is a member").id;
+    let members = connection.members(CALL_TIMEOUT).await.expect("list members");
+    let third = members.iter().find(|member| member.name == "n3").expect("n3 is a member").id;
     let endpoint = &endpoints[0];
     for change in [format!("remove {third:x}"), format!("add n3 --peer-urls {url}")] {
         let command = format!("kvctl --endpoints {endpoint} member {change}");
         let changed =
             cluster.until(&change, STEP_TIMEOUT, async |_| Ok(run(&directory, &command).ok()));
-        changed.await.expect("it is accepted");
+        changed.await.expect("change membership");
     }
-    fs::remove_dir_all(directory.join("n3")).expect("it exists");
+    fs::remove_dir_all(directory.join("n3")).expect("remove data directory");
     cluster.rejoin(2, &[0, 1]);
     cluster.start_node(2).await;
-    let found = cluster.connection(2).range(all(0), CALL_TIMEOUT).await.expect("a range");
+    let found = cluster.connection(2).range(all(0), CALL_TIMEOUT).await.expect("range read");
     assert!(found.kvs == saved.kvs);
 }
 
@@ -155,26 +164,30 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
             value: vec![7; 1 << 20].into(),
             ..Default::default()
         };
-        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("it is written");
+        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put");
     }
     (1..3).for_each(|node| cluster.kill_node(node));
     let endpoint = cluster.endpoints().swap_remove(0);
     let begin = async || {
         MaintenanceClient::new(connect(&endpoint).await).snapshot(wire::SnapshotRequest {}).await
     };
-    let (first, second) = (begin().await.expect("a backup"), begin().await.expect("a backup"));
-    assert_eq!(begin().await.expect_err("a third").message(), "etcdserver: too many requests");
+    let (first, second) =
+        (begin().await.expect("start backup"), begin().await.expect("start backup"));
+    assert_eq!(
+        begin().await.expect_err("third concurrent backup").message(),
+        "etcdserver: too many requests"
+    );
     drop(first);
     let again = cluster.until("a backup", STEP_TIMEOUT, async |_| begin().await.map(Some));
-    let _unread = again.await.expect("a cancelled backup does not count");
+    let _unread = again.await.expect("start backup after cancelling one");
 
-    assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("it stops").success());
+    assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop node").success());
     assert!(!cluster.log(0).contains("abandoning a thread"));
     let mut chunks = second.into_inner();
     while chunks
         .message()
         .await
-        .is_ok_and(|chunk| chunk.expect("it ends with an error").version == "3.6.0")
+        .is_ok_and(|chunk| chunk.expect("stream must end with an error").version == "3.6.0")
     {}
 }
 
@@ -239,8 +252,9 @@ impl Guide {
                 text.replace(&format!("http://10.0.0.{}:2380", node + 1), &cluster.peer_url(node));
         }
         let blocks = text.split("```").skip(1).step_by(2);
-        let commands =
-            blocks.map(|block| block.strip_prefix("sh").expect("a script").trim().to_owned());
+        let commands = blocks.map(|block| {
+            block.strip_prefix("sh").expect("code block is a shell script").trim().to_owned()
+        });
         Guide { commands: commands.collect(), directory: cluster.directory().to_owned() }
     }
 
@@ -265,23 +279,23 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
     let _target = SingleNode::start(&balsa(), &endpoint).await;
     let count = RangeRequest { count_only: true, ..all(0) };
     let keys =
-        cluster.connection(0).range(count.clone(), CALL_TIMEOUT).await.expect("a count").count;
+        cluster.connection(0).range(count.clone(), CALL_TIMEOUT).await.expect("count keys").count;
     let command = format!("exec {}", command.replace("10.0.1.1:2379", &endpoint));
-    let mut mirror = shell(cluster.directory(), &command).spawn().expect("it starts");
+    let mut mirror = shell(cluster.directory(), &command).spawn().expect("start process");
     let mut target = bench::client::Connection::new(&endpoint);
     let copied = cluster.until("all keys", STEP_TIMEOUT, async |_| {
         Ok((target.range(count.clone(), CALL_TIMEOUT).await?.count == keys).then_some(()))
     });
     let copied = copied.await;
-    mirror.kill().and_then(|()| mirror.wait()).expect("it ends");
-    copied.expect("they are copied");
+    mirror.kill().and_then(|()| mirror.wait()).expect("kill the mirror");
+    copied.expect("mirror copies all keys");
 }
 
 /// A shell with the Balsa and etcd binaries on its `PATH`.
 fn shell(directory: &Path, script: &str) -> Command {
     let kvctl = testkit::binaries::kvctl();
-    let programs = kvctl.parent().expect("kvctl is in the same directory as balsa");
-    let system = std::env::var("PATH").expect("there is a PATH");
+    let programs = kvctl.parent().expect("kvctl has a parent directory");
+    let system = std::env::var("PATH").expect("read PATH");
     let path = format!("{}:{}:{system}", programs.display(), etcd_tools().display());
     let mut command = Command::new("sh");
     command.args(["-ec", script]).current_dir(directory).env("PATH", path).stdin(Stdio::null());
@@ -290,7 +304,7 @@ fn shell(directory: &Path, script: &str) -> Command {
 
 /// The output of a script, or its errors.
 fn run(directory: &Path, script: &str) -> Result<String, String> {
-    let output = shell(directory, script).output().expect("sh starts");
+    let output = shell(directory, script).output().expect("run sh");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
@@ -301,7 +315,7 @@ pub fn succeed(directory: &Path, script: &str) -> String {
 
 pub fn stop(cluster: &mut TestCluster) {
     for node in cluster.running() {
-        cluster.process(node).stop(STEP_TIMEOUT).expect("it stops");
+        cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     }
 }
 
@@ -332,8 +346,8 @@ fn all(revision: i64) -> RangeRequest {
 async fn write(cluster: &TestCluster, requests: impl IntoIterator<Item = Request>) -> i64 {
     let steps = requests.into_iter().map(|request| wire::RequestOp { request: Some(request) });
     let txn = wire::TxnRequest { success: steps.collect(), ..Default::default() };
-    let answer = cluster.connection(0).txn(txn, CALL_TIMEOUT).await.expect("it is written");
-    answer.header.expect("a header").revision
+    let response = cluster.connection(0).txn(txn, CALL_TIMEOUT).await.expect("txn");
+    response.header.expect("response header").revision
 }
 
 fn put(number: u64, value: Vec<u8>, lease: i64) -> Request {
@@ -354,7 +368,10 @@ async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
     let mut leases = LeaseClient::new(connect(&cluster.endpoints()[0]).await);
     let ids = [0, seed as i64, -(seed as i64), 1000];
     for id in &ids[1..] {
-        leases.lease_grant(wire::LeaseGrantRequest { id: *id, ttl: 3000 + id }).await.expect("new");
+        leases
+            .lease_grant(wire::LeaseGrantRequest { id: *id, ttl: 3000 + id })
+            .await
+            .expect("grant lease");
     }
     let delete = |first, count| {
         let (key, range_end) = (key(first), key(first + count));
@@ -371,7 +388,7 @@ async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
         let revision = write(cluster, [change, delete(cold, 1 + step / 300 * 3)]).await;
         compacted = if step == 300 { revision } else { compacted };
     }
-    leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("it exists");
+    leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("revoke lease");
     let endpoint = &cluster.endpoints()[0];
     succeed(
         cluster.directory(),
@@ -395,15 +412,15 @@ struct Contents {
 
 async fn contents(cluster: &TestCluster, node: usize, compacted: i64) -> Contents {
     let mut connection = cluster.connection(node);
-    let latest = connection.range(all(0), CALL_TIMEOUT).await.expect("a range");
-    let revision = latest.header.expect("a header").revision;
+    let latest = connection.range(all(0), CALL_TIMEOUT).await.expect("range read");
+    let revision = latest.header.expect("response header").revision;
     let too_old = connection.range(all(compacted - 1), CALL_TIMEOUT).await.map(drop);
     assert!(too_old.is_err_and(|status| status.message().ends_with("compacted")));
     let mut ranges = Vec::new();
     for at in compacted..=revision {
         let range_end = if (at - compacted) % 100 == 0 { "\0".into() } else { key(HOT_KEYS) };
         let request = RangeRequest { range_end, ..all(at) };
-        let range = connection.range(request, CALL_TIMEOUT).await.expect("a range");
+        let range = connection.range(request, CALL_TIMEOUT).await.expect("range read");
         ranges.push((range.count, range.kvs));
     }
 
@@ -415,26 +432,26 @@ async fn contents(cluster: &TestCluster, node: usize, compacted: i64) -> Content
         prev_kv: true,
         ..Default::default()
     };
-    let mut watch = Watches::open(channel.clone(), watch).await.expect("it opens");
+    let mut watch = Watches::open(channel.clone(), watch).await.expect("open stream");
     let mut events: Vec<Event> = Vec::new();
     while events
         .last()
         .and_then(|event| event.kv.as_ref())
         .is_none_or(|kv| kv.mod_revision < revision)
     {
-        events.extend(watch.next().await.expect("it stays open").events);
+        events.extend(watch.next().await.expect("watch stays open").events);
     }
 
     let (mut client, mut leases) = (LeaseClient::new(channel), Vec::new());
-    let listed = client.lease_leases(wire::LeaseLeasesRequest {}).await.expect("a list");
+    let listed = client.lease_leases(wire::LeaseLeasesRequest {}).await.expect("list leases");
     for wire::LeaseStatus { id } in listed.into_inner().leases {
         let found =
             client.lease_time_to_live(wire::LeaseTimeToLiveRequest { id, keys: true }).await;
-        let mut found = found.expect("an answer").into_inner();
+        let mut found = found.expect("lease TTL response").into_inner();
         found.keys.sort();
         leases.push((id, found.granted_ttl, found.keys));
     }
     leases.sort();
-    let hash = connection.hash_kv(0, CALL_TIMEOUT).await.expect("a hash").hash;
+    let hash = connection.hash_kv(0, CALL_TIMEOUT).await.expect("hash the store").hash;
     Contents { ranges, latest: latest.kvs, events, leases, hash }
 }

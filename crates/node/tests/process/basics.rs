@@ -20,16 +20,16 @@ async fn three_nodes_elect_one_leader() {
             Ok((agreed && opinions[0].0 != 0).then_some(opinions[0]))
         })
         .await
-        .expect("they agree");
+        .expect("nodes agree on a leader");
     let mut ids = Vec::new();
     for node in 0..3 {
-        let status = cluster.status(node).await.expect("nodes answer");
-        ids.push(status.header.expect("has a header").member_id);
+        let status = cluster.status(node).await.expect("get status");
+        ids.push(status.header.expect("response header").member_id);
     }
     ids.sort_unstable();
     ids.dedup();
-    assert_eq!(ids.len(), 3, "the members' ids differ");
-    assert!(ids.contains(&leader.0), "the leader is one of them");
+    assert_eq!(ids.len(), 3, "member ids are not unique");
+    assert!(ids.contains(&leader.0), "the leader is not a member");
 }
 
 /// Every node must accept writes. Right after the response, the write must be visible to
@@ -49,7 +49,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
         let written = written.unwrap_or_else(|status| {
             panic!("node {writer} rejected a write while {leader} leads: {status}")
         });
-        let revision = written.header.expect("has a header").revision;
+        let revision = written.header.expect("response header").revision;
         let reads = (0..3).map(|reader| (reader, false)).chain([(writer, true)]);
         for (reader, serializable) in reads {
             let get =
@@ -60,7 +60,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
             assert_eq!(read.kvs.len(), 1, "{key} on node {reader}");
             assert_eq!(read.kvs[0].value, value);
             assert_eq!(read.kvs[0].mod_revision, revision);
-            assert!(read.header.expect("has a header").revision >= revision);
+            assert!(read.header.expect("response header").revision >= revision);
         }
     }
 }
@@ -72,7 +72,7 @@ async fn writes_reach_every_node() {
     let load = Load::start("all", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000).await;
     let record = load.stop().await;
-    assert_eq!(record.unknown(), 0, "no write fails without a fault");
+    assert_eq!(record.unknown(), 0, "writes failed without a fault");
     cluster.verify(&record).await;
 }
 
@@ -84,8 +84,8 @@ async fn stopped_nodes_keep_their_data() {
     load.wait_for_writes(1_000).await;
     let mut record = load.stop().await;
     for node in 0..3 {
-        let status = cluster.process(node).stop(STEP_TIMEOUT).expect("stops");
-        assert!(status.success(), "node {node} ended with {status}");
+        let status = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
+        assert!(status.success(), "node {node} exited with {status}");
     }
     cluster.start_all().await;
     let load = Load::start("after", &cluster.endpoints(), 8);

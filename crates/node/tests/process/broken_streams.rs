@@ -41,10 +41,10 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
 
     let sent_before = cluster.metric(leader, SENT).await;
     let directory = cluster.directory().join(format!("n{}/snapshots", stopped + 1));
-    cluster.process(stopped).start().expect("the node starts");
+    cluster.process(stopped).start().expect("start node");
     let began = Instant::now();
     while bytes_in(&directory) < ENOUGH_BYTES {
-        assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot arrives");
+        assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot arrived");
         tokio::task::yield_now().await;
     }
     network.reject(leader, stopped);
@@ -57,7 +57,7 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
         tokio::task::yield_now().await;
     }
     network.accept(stopped).await;
-    cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("the node catches up and serves");
+    cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("node catches up");
     cluster.verify(&record).await;
 
     let sent = cluster.metric(leader, SENT).await - sent_before;
@@ -68,7 +68,10 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
         sent < whole as f64 + arrived as f64 * 0.75,
         "{sent} bytes were sent, {arrived} had arrived before the break"
     );
-    assert!(cluster.metric(stopped, INSTALLED).await >= 1.0, "it caught up without a snapshot");
+    assert!(
+        cluster.metric(stopped, INSTALLED).await >= 1.0,
+        "the node caught up without a snapshot"
+    );
 }
 
 /// Writes `values` values of 1 MiB to the leader.
@@ -80,7 +83,7 @@ pub async fn write_large_values(cluster: &TestCluster, leader: usize, values: us
             (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
         let key = format!("many/{number:04}").into();
         let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("the leader writes");
+        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
     }
 }
 

@@ -63,7 +63,7 @@ async fn catch_up(transfer: Step, installation: Step) {
         network.set(other, stopped, slow);
     }
     let pause = PausedInstallation::of(&mut cluster, stopped);
-    cluster.process(stopped).start().expect("the node starts");
+    cluster.process(stopped).start().expect("start node");
     write_during("transfer", &load, &transfer).await;
     network.heal();
     pause.wait_until_begun(&mut cluster).await;
@@ -71,9 +71,9 @@ async fn catch_up(transfer: Step, installation: Step) {
     pause.release();
 
     // A node is ready once it serves a linearizable read, which means that it has caught up.
-    cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("it catches up while others write");
-    assert_eq!(load.failed(), 0, "writes go on while a node catches up");
-    assert_eq!(cluster.metric(stopped, INSTALLED).await, 1.0, "snapshots were installed");
+    cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("node catches up under load");
+    assert_eq!(load.failed(), 0, "writes failed while the node caught up");
+    assert_eq!(cluster.metric(stopped, INSTALLED).await, 1.0, "number of installed snapshots");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }

@@ -27,9 +27,8 @@ async fn assert_compacts(cluster: &mut TestCluster, leader: usize) {
     let mut revisions = Vec::new();
     for _ in 0..2 {
         let put = PutRequest { key: "key".into(), ..PutRequest::default() };
-        let answer =
-            cluster.connection(leader).put(put, CALL_TIMEOUT).await.expect("it is written");
-        revisions.push(answer.header.expect("has a header").revision);
+        let response = cluster.connection(leader).put(put, CALL_TIMEOUT).await.expect("put");
+        revisions.push(response.header.expect("response header").revision);
     }
     let old = RangeRequest { key: "key".into(), revision: revisions[0], ..RangeRequest::default() };
     for node in cluster.running() {
@@ -37,10 +36,10 @@ async fn assert_compacts(cluster: &mut TestCluster, leader: usize) {
             .until("the old version is gone", STEP_TIMEOUT, async |cluster| {
                 match cluster.connection(node).range(old.clone(), CALL_TIMEOUT).await {
                     Err(status) if status.code() == Code::OutOfRange => Ok(Some(())),
-                    answer => answer.map(|_| None),
+                    response => response.map(|_| None),
                 }
             })
             .await
-            .expect("it is compacted");
+            .expect("compact");
     }
 }

@@ -27,18 +27,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Corrupts a value in a stopped node's state, in a way that no checksum detects.
 fn damage(data_dir: &Path) {
     let directory = data_dir.join("state");
-    let files = OsFiles::new(&directory).expect("there is a state");
-    let id = DirectoryId::read(&files).expect("it can be read").expect("it is not new");
+    let files = OsFiles::new(&directory).expect("open state directory");
+    let id = DirectoryId::read(&files).expect("read file").expect("directory has an identity");
     let config = RocksConfig::new(id.node, id.cluster, 1);
     let state =
-        RocksState::open(&directory, &KvStateMachine::KEYSPACES, config).expect("it is whole");
+        RocksState::open(&directory, &KvStateMachine::KEYSPACES, config).expect("open the state");
     let first = state.view().scan(LATEST, &[], None, Order::Ascending).next();
-    let (key, row) = first.expect("there is a key").expect("it can be read");
+    let (key, row) = first.expect("state has a key").expect("read row");
     let mut row = row.to_vec();
     // A row ends with the value.
-    *row.last_mut().expect("it is not empty") ^= 1;
-    state.commit(vec![Mutation::Put(LATEST, key, row.into())]).expect("it is written");
-    state.flush().expect("it is durable");
+    *row.last_mut().expect("row is not empty") ^= 1;
+    state.commit(vec![Mutation::Put(LATEST, key, row.into())]).expect("commit the corrupt row");
+    state.flush().expect("flush the state");
 }
 
 /// Writes a key several times. Returns the revision of the last write.
@@ -46,8 +46,8 @@ async fn write(cluster: &TestCluster, node: usize) -> i64 {
     let mut revision = 0;
     for value in ["1", "2", "3"] {
         let put = PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
-        let answer = cluster.connection(node).put(put, CALL_TIMEOUT).await.expect("it is written");
-        revision = answer.header.expect("has a header").revision;
+        let response = cluster.connection(node).put(put, CALL_TIMEOUT).await.expect("put");
+        revision = response.header.expect("response header").revision;
     }
     revision
 }
@@ -58,15 +58,15 @@ async fn damage_follower(cluster: &mut TestCluster) -> (usize, i64) {
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];
     let revision = write(cluster, follower).await;
-    cluster.process(follower).stop(STEP_TIMEOUT).expect("it stops");
+    cluster.process(follower).stop(STEP_TIMEOUT).expect("stop node");
     damage(&cluster.directory().join(format!("n{}", follower + 1)));
-    cluster.process(follower).start().expect("the process starts");
+    cluster.process(follower).start().expect("start node");
     (follower, revision)
 }
 
 /// Waits until the alarm is raised for the damaged member. All members must then reject writes.
 async fn assert_alarm(cluster: &mut TestCluster, damaged: usize) {
-    cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("the node serves");
+    cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("node becomes ready");
     let expected = [(cluster.id(damaged).await, AlarmType::Corrupt as i32)];
     cluster
         .until("the alarm of the damaged member", STEP_TIMEOUT, async |cluster| {
@@ -75,11 +75,14 @@ async fn assert_alarm(cluster: &mut TestCluster, damaged: usize) {
             Ok((alarms == expected).then_some(()))
         })
         .await
-        .expect("it is raised");
+        .expect("alarm is raised");
     for node in cluster.running() {
         let put = PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
-        let rejected =
-            cluster.connection(node).put(put, CALL_TIMEOUT).await.expect_err("it is rejected");
+        let rejected = cluster
+            .connection(node)
+            .put(put, CALL_TIMEOUT)
+            .await
+            .expect_err("put during a corruption alarm");
         assert_eq!(rejected.code(), Code::DataLoss, "{rejected}");
     }
 }
@@ -96,11 +99,14 @@ async fn a_damaged_member_is_found_after_a_compaction() {
     let args = ["--feature-gates", "CompactHashCheck=true", "--compact-hash-check-time", "100ms"];
     let mut cluster = TestCluster::start(3, &args).await;
     let (damaged, revision) = damage_follower(&mut cluster).await;
-    cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("the node serves");
+    cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("node becomes ready");
     for node in 0..3 {
-        assert!(!cluster.log(node).contains(COMPARED), "there was no compaction yet");
+        assert!(
+            !cluster.log(node).contains(COMPARED),
+            "a corruption check ran before the first compaction"
+        );
     }
-    cluster.connection(damaged).compact(revision, CALL_TIMEOUT).await.expect("it is compacted");
+    cluster.connection(damaged).compact(revision, CALL_TIMEOUT).await.expect("compact");
     assert_alarm(&mut cluster, damaged).await;
 }
 
@@ -108,19 +114,19 @@ async fn a_damaged_member_is_found_after_a_compaction() {
 async fn a_damaged_member_does_not_start() {
     let mut cluster = TestCluster::start(3, &["--experimental-initial-corrupt-check"]).await;
     let (damaged, _) = damage_follower(&mut cluster).await;
-    let status = cluster.process(damaged).wait(STEP_TIMEOUT).expect("it ends by itself");
+    let status = cluster.process(damaged).wait(STEP_TIMEOUT).expect("node exits");
     let log = cluster.log(damaged);
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("found data inconsistency with peers"), "{log}");
 
     // The others form a quorum, so they start.
     let sound = cluster.wait_leader().await;
-    cluster.process(sound).stop(STEP_TIMEOUT).expect("it stops");
-    cluster.process(sound).start().expect("the process starts");
-    cluster.ready_node(sound, STEP_TIMEOUT).await.expect("the node serves");
+    cluster.process(sound).stop(STEP_TIMEOUT).expect("stop node");
+    cluster.process(sound).start().expect("start node");
+    cluster.ready_node(sound, STEP_TIMEOUT).await.expect("node becomes ready");
     let passed = ["initial corruption checking passed", "\"compared\":2"];
     cluster.wait_for_log(sound, &passed).await;
-    assert_eq!(cluster.connection(sound).alarms(CALL_TIMEOUT).await.expect("they are read"), []);
+    assert_eq!(cluster.connection(sound).alarms(CALL_TIMEOUT).await.expect("list alarms"), []);
 }
 
 /// Waits for one more corruption check that compares the hashes of this many members.
@@ -154,7 +160,7 @@ async fn sound_members_have_no_alarm() {
     for _ in 0..10 {
         load.wait_for_more_writes(100).await;
         let revision = write(&cluster, leader).await;
-        cluster.connection(leader).compact(revision, CALL_TIMEOUT).await.expect("it is compacted");
+        cluster.connection(leader).compact(revision, CALL_TIMEOUT).await.expect("compact");
     }
     wait_for_comparison(&cluster, 3).await;
     cluster.kill_node(other);
@@ -163,8 +169,8 @@ async fn sound_members_have_no_alarm() {
     cluster.start_node(other).await;
     wait_for_comparison(&cluster, 3).await;
     let installed = cluster.metric(other, INSTALLED).await;
-    assert!(installed >= 1.0, "it caught up without a snapshot");
+    assert!(installed >= 1.0, "the node caught up without a snapshot");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    assert_eq!(cluster.connection(leader).alarms(CALL_TIMEOUT).await.expect("they are read"), []);
+    assert_eq!(cluster.connection(leader).alarms(CALL_TIMEOUT).await.expect("list alarms"), []);
 }

@@ -15,7 +15,7 @@ async fn no_write_is_lost_when_the_leader_is_killed() {
     cluster.kill_node(leader);
     load.wait_for_more_writes(10_000).await;
     let next = cluster.wait_leader().await;
-    assert_ne!(next, leader, "a dead node does not lead");
+    assert_ne!(next, leader, "the killed node is still the leader");
     cluster.start_node(leader).await;
     let record = load.stop().await;
     assert!(record.acknowledged() >= 20_000, "{} writes", record.acknowledged());
@@ -29,7 +29,7 @@ async fn no_write_is_lost_when_all_nodes_are_killed() {
     let load = Load::start("all", &cluster.endpoints(), 8);
     for _ in 0..3 {
         load.wait_for_more_writes(5_000).await;
-        cluster.kill().expect("all can be killed");
+        cluster.kill().expect("kill all nodes");
         cluster.start_all().await;
     }
     load.wait_for_more_writes(5_000).await;
@@ -53,18 +53,18 @@ async fn a_node_without_a_leader_returns_committed_writes() {
         serializable: true,
         ..RangeRequest::default()
     };
-    cluster.kill().expect("all can be killed");
-    cluster.process(0).start().expect("the node starts");
+    cluster.kill().expect("kill all nodes");
+    cluster.process(0).start().expect("start node");
     let mut connection = cluster.connection(0);
     // This node may not know yet that the last writes are committed.
     let min_count = record.acknowledged() as i64 - 100;
     cluster
         .until("the committed writes", STEP_TIMEOUT, async |_| {
-            let answer = connection.range(range.clone(), CALL_TIMEOUT).await?;
-            Ok((answer.count >= min_count).then_some(()))
+            let response = connection.range(range.clone(), CALL_TIMEOUT).await?;
+            Ok((response.count >= min_count).then_some(()))
         })
         .await
-        .expect("they can be read");
+        .expect("committed writes are readable");
     cluster.start_all().await;
     cluster.verify(&record).await;
 }
@@ -95,10 +95,10 @@ async fn a_paused_leader_is_replaced_and_then_follows() {
     let load = Load::start("hangs", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000).await;
     let leader = cluster.wait_leader().await;
-    cluster.process(leader).pause().expect("the leader can be paused");
+    cluster.process(leader).pause().expect("pause leader");
     cluster.wait_other_leader(leader).await;
     load.wait_for_more_writes(2_000).await;
-    cluster.process(leader).resume().expect("the old leader resumes");
+    cluster.process(leader).resume().expect("resume old leader");
     load.wait_for_more_writes(2_000).await;
     let record = load.stop().await;
     cluster.verify(&record).await;

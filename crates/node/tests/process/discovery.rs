@@ -51,7 +51,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     dns.add("_etcd-server-x", 0, peer_port(0));
     dns.add("_etcd-server-ssl-x", 0, FAILS);
     expect_rejection(&mut cluster, 0, "_etcd-server-ssl-x._tcp.balsa.test: ");
-    dns.records.lock().expect("no panic").pop();
+    dns.records.lock().expect("mutex poisoned").pop();
     cluster.start_all().await;
     expect_one_cluster(&mut cluster, 3).await;
     assert!(!cluster.log(0).contains("a flag is ignored"), "{}", cluster.log(0));
@@ -61,27 +61,27 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     let added = cluster.until("a new learner", STEP_TIMEOUT, async |cluster| {
         cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.map(Some)
     });
-    added.await.expect("it is added");
+    added.await.expect("add member");
     dns.add("_etcd-server-x", 3, peer_port(3));
     let joined = cluster.join(&[0, 1, 2]);
     dns.serve(&mut cluster, joined);
     // A joining node asks any member, and exits if none of them has applied the change.
-    let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
+    let known = cluster.connection(0).members(CALL_TIMEOUT).await.expect("list members");
     assert_eq!(known.len(), 4);
     // The node is first started as an initial member by mistake, with no member up to reject it.
     (0..3).for_each(|node| cluster.kill_node(node));
     cluster.add_flags(joined, "--initial-cluster-state=new");
     expect_stop_at(&mut cluster, joined, "node opened").await;
-    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
-    cluster.ready(STEP_TIMEOUT).await.expect("the three serve");
+    (0..3).for_each(|node| cluster.process(node).start().expect("start node"));
+    cluster.ready(STEP_TIMEOUT).await.expect("all three nodes become ready");
     cluster.add_flags(joined, "--initial-cluster-state=existing");
-    cluster.process(joined).start().expect("the node starts");
+    cluster.process(joined).start().expect("start node");
     expect_one_cluster(&mut cluster, 4).await;
 
     // The members still need to resolve the hosts.
-    dns.records.lock().expect("no panic").clear();
-    cluster.kill().expect("all nodes can be killed");
-    cluster.start().expect("the nodes start");
+    dns.records.lock().expect("mutex poisoned").clear();
+    cluster.kill().expect("kill all nodes");
+    cluster.start().expect("start nodes");
     expect_one_cluster(&mut cluster, 4).await;
 }
 
@@ -98,7 +98,7 @@ async fn kvctl_finds_its_endpoints_by_srv_records() {
     let expect = |flags: &str, code: i32, text: &str| {
         let mut command = Command::new("unshare");
         command.args(dns.unshare_args(&kvctl)).args(["-d", DOMAIN, "put", "k", "v"]);
-        let output = command.args(flags.split_whitespace()).output().expect("unshare is there");
+        let output = command.args(flags.split_whitespace()).output().expect("run unshare");
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         assert!(output.status.code() == Some(code) && printed.contains(text), "{flags}: {printed}");
@@ -112,7 +112,7 @@ async fn kvctl_finds_its_endpoints_by_srv_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
+async fn members_bootstrap_through_a_service_and_restart_without_it() {
     let endpoint = format!("{}:2379", loopback());
     // Nothing listens at the first endpoint.
     let endpoints = format!("--discovery-endpoints=127.0.0.1:1,{endpoint}");
@@ -128,21 +128,25 @@ async fn members_found_a_cluster_through_a_service_and_restart_without_it() {
     put_size(&endpoint, "3").await;
     expect_stop_at(&mut cluster, 0, "waiting for peers from discovery service").await;
 
-    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
+    (0..3).for_each(|node| cluster.process(node).start().expect("start node"));
     expect_one_cluster(&mut cluster, 3).await;
     let key = format!("{REGISTRY}/members/{:x}", cluster.id(0).await).into();
     let read = RangeRequest { key, ..RangeRequest::default() };
-    let found = Connection::new(&endpoint).range(read, CALL_TIMEOUT).await.expect("it answers");
+    let found = Connection::new(&endpoint).range(read, CALL_TIMEOUT).await.expect("range read");
     let values: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.value)).collect();
-    assert_eq!(values, [format!("n1={}", cluster.peer_url(0))], "the key is that of etcd");
+    assert_eq!(
+        values,
+        [format!("n1={}", cluster.peer_url(0))],
+        "the registration differs from etcd's"
+    );
 
     expect_rejection(&mut cluster, 3, "cluster is full");
     cluster.add_flags(3, "--initial-cluster-state=existing");
     expect_rejection(&mut cluster, 3, "should not be set when joining");
 
     drop(service);
-    cluster.kill().expect("all nodes can be killed");
-    (0..3).for_each(|node| cluster.process(node).start().expect("the node starts"));
+    cluster.kill().expect("kill all nodes");
+    (0..3).for_each(|node| cluster.process(node).start().expect("start node"));
     expect_one_cluster(&mut cluster, 3).await;
 }
 
@@ -168,7 +172,7 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
 
     // A cluster of one has no other initial member that could reject a wiped member.
     cluster.kill_node(0);
-    fs::remove_dir_all(cluster.directory().join("n1")).expect("it can be removed");
+    fs::remove_dir_all(cluster.directory().join("n1")).expect("remove data directory");
     expect_rejection(&mut cluster, 0, "has already bootstrapped a cluster with this token");
 }
 
@@ -192,7 +196,7 @@ async fn members_with_mutual_tls_find_each_other_by_srv_records() {
     }
     cluster.start_all().await;
     expect_one_cluster(&mut cluster, 3).await;
-    let members = cluster.connection(0).members(CALL_TIMEOUT).await.expect("it answers");
+    let members = cluster.connection(0).members(CALL_TIMEOUT).await.expect("list members");
     assert!(members.iter().all(|it| it.peer_ur_ls[0].starts_with("https://n")), "{members:?}");
 }
 
@@ -211,7 +215,7 @@ async fn a_member_uses_a_service_with_mutual_tls() {
     let cert = "--discovery-cert=@/client.pem --discovery-key=@/client.key";
     for flags in ["--discovery-cacert=@/ca.pem", cert] {
         expect_stop_at(&mut cluster, 1, "retry connecting to discovery service").await;
-        fs::remove_file(cluster.directory().join("n2.log")).expect("the next start gets a new log");
+        fs::remove_file(cluster.directory().join("n2.log")).expect("remove old log");
         cluster.add_flags(1, flags);
     }
     cluster.start_node(1).await;
@@ -220,17 +224,17 @@ async fn a_member_uses_a_service_with_mutual_tls() {
 
 /// Starts a node, which must exit with this error.
 fn expect_rejection(cluster: &mut TestCluster, node: usize, why: &str) {
-    cluster.process(node).start().expect("the node starts");
-    let status = cluster.process(node).wait(STEP_TIMEOUT).expect("the node ends");
+    cluster.process(node).start().expect("start node");
+    let status = cluster.process(node).wait(STEP_TIMEOUT).expect("node exits");
     let log = cluster.log(node);
     assert!(status.code() == Some(1) && log.contains(why), "{status}, expected {why:?}:\n{log}");
 }
 
 /// Starts a node, and stops it once it has logged this text.
 async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
-    cluster.process(node).start().expect("the node starts");
+    cluster.process(node).start().expect("start node");
     cluster.wait_for_log(node, &[text]).await;
-    let status = cluster.process(node).stop(STEP_TIMEOUT).expect("the node stops");
+    let status = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     assert!(status.success(), "{status} after {text:?}");
 }
 
@@ -253,7 +257,7 @@ async fn expect_one_cluster(cluster: &mut TestCluster, count: usize) {
 async fn put_size(endpoint: &str, size: &'static str) {
     let key = format!("{REGISTRY}/_config/size").into();
     let put = PutRequest { key, value: size.into(), ..PutRequest::default() };
-    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("the size is stored");
+    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("store the cluster size");
 }
 
 fn peer_port(node: usize) -> u16 {
@@ -272,19 +276,20 @@ struct NameServer {
 
 impl NameServer {
     async fn start(cluster: &TestCluster) -> NameServer {
-        let ip: Ipv4Addr = cluster.ip().parse().expect("an address");
+        let ip: Ipv4Addr = cluster.ip().parse().expect("parse address");
         let socket = UdpSocket::bind((ip, 53)).await;
         let socket = socket.expect("bind port 53 in the test's network namespace");
         let resolv_conf = cluster.directory().join("resolv.conf");
-        fs::write(&resolv_conf, format!("nameserver {ip}\n")).expect("a file");
+        fs::write(&resolv_conf, format!("nameserver {ip}\n")).expect("write file");
         let records: Arc<Mutex<Vec<Record>>> = Arc::default();
         let served = Arc::clone(&records);
         let task = tokio::spawn(async move {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query).await {
-                let answer = answer(&query[..length], ip, &served.lock().expect("no panic"));
+                let response =
+                    response(&query[..length], ip, &served.lock().expect("mutex poisoned"));
                 // The querying process may have exited.
-                let _ = socket.send_to(&answer, from).await;
+                let _ = socket.send_to(&response, from).await;
             }
         });
         NameServer { records, resolv_conf, _task: AbortOnDropHandle::new(task) }
@@ -293,7 +298,7 @@ impl NameServer {
     /// Adds a record for a port of a node.
     fn add(&self, service: &str, node: usize, port: u16) {
         let record = (format!("{service}._tcp.{DOMAIN}"), format!("n{}.{DOMAIN}", node + 1), port);
-        self.records.lock().expect("no panic").push(record);
+        self.records.lock().expect("mutex poisoned").push(record);
     }
 
     /// Makes a node use this server from its next start.
@@ -312,7 +317,7 @@ impl NameServer {
 }
 
 /// Builds the response to a query with one question (RFC 1035, section 4.1).
-fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
+fn response(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
     const HEADER_BYTES: usize = 12;
     let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
     while query[at] != 0 {
@@ -339,12 +344,12 @@ fn answer(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
     let (flags, found) = if fails { (0x8582, Vec::new()) } else { (0x8580, found) };
     // The id, the flags of an authoritative response, and the four counts.
     let id = u16::from_be_bytes([query[0], query[1]]);
-    let mut answer = [id, flags, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
-    answer.extend(&query[HEADER_BYTES..at + 5]);
+    let mut response = [id, flags, 1, found.len() as u16, 0, 0].map(u16::to_be_bytes).concat();
+    response.extend(&query[HEADER_BYTES..at + 5]);
     for data in found {
         // A pointer to the question's name, the type, the class, a TTL of 0, and the length.
-        answer.extend([0xc00c, kind, 1, 0, 0, data.len() as u16].map(u16::to_be_bytes).concat());
-        answer.extend(data);
+        response.extend([0xc00c, kind, 1, 0, 0, data.len() as u16].map(u16::to_be_bytes).concat());
+        response.extend(data);
     }
-    answer
+    response
 }

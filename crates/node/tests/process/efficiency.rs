@@ -38,7 +38,7 @@ async fn many_writes_share_a_sync() {
     let record = load.stop().await;
     for (node, before) in before.into_iter().enumerate() {
         let syncs = cluster.metric(node, SYNCS).await - before;
-        assert!(syncs > 0.0, "node {node} counts its syncs");
+        assert!(syncs > 0.0, "node {node} counted no syncs");
         let writes = record.acknowledged();
         assert!(syncs * 10.0 < writes as f64, "node {node}: {syncs} syncs of {writes} writes");
     }
@@ -61,10 +61,14 @@ async fn followers_serve_linearizable_reads_from_their_own_store() {
         reads.spawn(async move { connection.range(read, CALL_TIMEOUT).await });
     }
     for read in reads.join_all().await {
-        read.expect("a follower reads");
+        read.expect("read from follower");
     }
     assert_eq!(cluster.metric(follower, RANGES).await - follower_before, 100.0);
-    assert_eq!(cluster.metric(leader, RANGES).await - leader_before, 0.0, "the leader read too");
+    assert_eq!(
+        cluster.metric(leader, RANGES).await - leader_before,
+        0.0,
+        "the leader's store was read"
+    );
 }
 
 /// Two clients repeatedly read a million keys. The leader must not change, and no write may fail.
@@ -74,7 +78,7 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     write_keys(&cluster, leader).await;
-    let term = cluster.status(leader).await.expect("the leader answers").raft_term;
+    let term = cluster.status(leader).await.expect("get leader status").raft_term;
 
     let began = Instant::now();
     let mut readers = JoinSet::new();
@@ -88,9 +92,9 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
                     range_end: "many0".into(),
                     ..RangeRequest::default()
                 };
-                let answer =
+                let response =
                     connection.range(read, STEP_TIMEOUT).await.expect("a large read succeeds");
-                assert_eq!(answer.kvs.len(), MANY_KEYS);
+                assert_eq!(response.kvs.len(), MANY_KEYS);
                 reads += 1;
             }
             reads
@@ -98,11 +102,11 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
     }
     let load = Load::start("meanwhile", &cluster.endpoints(), 2);
     let reads: usize = readers.join_all().await.into_iter().sum();
-    assert!(reads >= 2, "each reader read once at least");
-    assert_eq!(load.failed(), 0, "writes go on during {reads} reads");
+    assert!(reads >= 2, "too few reads completed");
+    assert_eq!(load.failed(), 0, "writes failed during {reads} reads");
     let record = load.stop().await;
-    assert!(record.acknowledged() > 0, "there were writes during {reads} reads");
-    let status = cluster.status(leader).await.expect("the leader answers");
+    assert!(record.acknowledged() > 0, "no write succeeded during {reads} reads");
+    let status = cluster.status(leader).await.expect("get leader status");
     assert_eq!(status.raft_term, term, "there was an election during {reads} reads");
     cluster.verify(&record).await;
 }
@@ -117,7 +121,7 @@ async fn write_keys(cluster: &TestCluster, leader: usize) {
                 let numbers = first..MANY_KEYS.min(first + KEYS_AT_ONCE);
                 let success = numbers.map(put).collect();
                 let txn = TxnRequest { success, ..TxnRequest::default() };
-                connection.txn(txn, CALL_TIMEOUT).await.expect("the leader writes");
+                connection.txn(txn, CALL_TIMEOUT).await.expect("write to the leader");
             }
         });
     }

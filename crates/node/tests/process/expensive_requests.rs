@@ -43,7 +43,7 @@ const MAX_MEMORY_BYTES: u64 = 3 * MAX_TOUCHED_BYTES + STORE_BYTES;
 
 /// The codes for a rejected request, and for one that was executed but whose response is too large.
 const REJECTED: Option<Code> = Some(Code::InvalidArgument);
-const UNANSWERED: Option<Code> = Some(Code::ResourceExhausted);
+const RESPONSE_TOO_LARGE: Option<Code> = Some(Code::ResourceExhausted);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expensive_small_requests_use_limited_memory() {
@@ -65,7 +65,7 @@ async fn send_expensive_requests(small_keys: usize) {
     for number in 0..KEYS {
         let value = vec![number as u8; VALUE_BYTES].into();
         let put = PutRequest { key: key(number), value, ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("it is written");
+        connection.put(put, CALL_TIMEOUT).await.expect("put");
     }
     println!("filled: {:?}", peaks(&cluster));
 
@@ -73,15 +73,15 @@ async fn send_expensive_requests(small_keys: usize) {
         let mut connection = cluster.connection(node);
         for (name, txn, expected) in transactions() {
             let began = Instant::now();
-            let answer = connection.txn(txn, STEP_TIMEOUT).await;
+            let response = connection.txn(txn, STEP_TIMEOUT).await;
             println!("{name}: {:?}, {:?}", began.elapsed(), peaks(&cluster));
-            assert_eq!(answer.err().map(|status| status.code()), expected, "{name}");
+            assert_eq!(response.err().map(|status| status.code()), expected, "{name}");
         }
     }
     raise_alarms(&cluster.endpoints()[leader]).await;
     for numbers in (0..small_keys).collect::<Vec<_>>().chunks(128) {
         let steps = numbers.iter().map(|number| put(small_key(*number), "")).collect();
-        connection.txn(txn(steps), STEP_TIMEOUT).await.expect("it is written");
+        connection.txn(txn(steps), STEP_TIMEOUT).await.expect("txn");
     }
     // Ranges with the number of keys that are deleted, or `None` if the deletion is rejected.
     let mut deletions =
@@ -94,33 +94,33 @@ async fn send_expensive_requests(small_keys: usize) {
     for (from, to, count) in deletions {
         let began = Instant::now();
         let range = DeleteRangeRequest { key: from, range_end: to, prev_kv: false };
-        let answer = connection.delete_range(range, STEP_TIMEOUT).await;
+        let response = connection.delete_range(range, STEP_TIMEOUT).await;
         println!("{count:?} deleted: {:?}, {:?}", began.elapsed(), peaks(&cluster));
-        match answer {
+        match response {
             Ok(done) => {
                 assert_eq!(Some(done.deleted as usize), count);
-                revision = done.header.expect("it has a header").revision;
+                revision = done.header.expect("response header").revision;
             }
             Err(rejection) => assert_eq!((Some(rejection.code()), None), (REJECTED, count)),
         }
     }
     assert_bounded(&cluster);
 
-    cluster.kill().expect("all can be killed");
+    cluster.kill().expect("kill all nodes");
     cluster.start_all().await;
     let mut hashes = Vec::new();
     for node in 0..cluster.size() {
         let mut connection = cluster.connection(node);
         let read = RangeRequest { key: key(0), ..RangeRequest::default() };
-        connection.range(read, STEP_TIMEOUT).await.expect("it has applied all");
-        hashes.push(connection.hash_kv(revision, STEP_TIMEOUT).await.expect("it is read").hash);
+        connection.range(read, STEP_TIMEOUT).await.expect("linearizable read");
+        hashes.push(connection.hash_kv(revision, STEP_TIMEOUT).await.expect("hash the store").hash);
     }
-    println!("started again: {:?}", peaks(&cluster));
+    println!("after a restart: {:?}", peaks(&cluster));
     assert_bounded(&cluster);
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 
     let mut connection = cluster.connection(leader);
-    connection.compact(revision, STEP_TIMEOUT).await.expect("it is compacted");
+    connection.compact(revision, STEP_TIMEOUT).await.expect("compact");
     println!("compacted: {:?}", peaks(&cluster));
     assert_bounded(&cluster);
 }
@@ -132,7 +132,10 @@ fn peaks(cluster: &TestCluster) -> Vec<u64> {
 
 fn assert_bounded(cluster: &TestCluster) {
     let peaks = peaks(cluster);
-    assert!(peaks.iter().all(|peak| *peak <= MAX_MEMORY_BYTES >> 20), "MiB of memory: {peaks:?}");
+    assert!(
+        peaks.iter().all(|peak| *peak <= MAX_MEMORY_BYTES >> 20),
+        "peak memory in MiB: {peaks:?}"
+    );
 }
 
 fn key(number: usize) -> Bytes {
@@ -180,7 +183,11 @@ fn transactions() -> Vec<(&'static str, TxnRequest, Option<Code>)> {
         ("values replaced", nested(0..KEYS, |number| put(key(number), "")), REJECTED),
         ("keys deleted", nested(0..KEYS, delete), REJECTED),
         ("everything compared", compared, REJECTED),
-        ("its own write read", txn([vec![large], vec![read_large; 100]].concat()), UNANSWERED),
+        (
+            "its own write read",
+            txn([vec![large], vec![read_large; 100]].concat()),
+            RESPONSE_TOO_LARGE,
+        ),
         ("a key deleted", txn(vec![delete_large]), None),
         ("as many values written again as may be", nested(0..ALLOWED_REWRITES, keep), None),
     ]
@@ -205,7 +212,7 @@ fn nested(keys: Range<usize>, step: impl Fn(usize) -> Request) -> TxnRequest {
 /// Raises the maximum number of alarms.
 async fn raise_alarms(endpoint: &str) {
     let channel = MaintenanceClient::connect(format!("http://{endpoint}")).await;
-    let mut maintenance = channel.expect("the node listens");
+    let mut maintenance = channel.expect("connect to node");
     let alarm = |action: AlarmAction, member: usize| AlarmRequest {
         action: action.into(),
         member_id: member as u64,
@@ -214,8 +221,11 @@ async fn raise_alarms(endpoint: &str) {
     };
     for member in 0..MAX_ALARMS {
         let raised = maintenance.alarm(alarm(AlarmAction::Activate, member)).await;
-        raised.expect("there is room for it");
+        raised.expect("raise alarm within the limit");
     }
     let rejected = maintenance.alarm(alarm(AlarmAction::Activate, MAX_ALARMS)).await;
-    assert_eq!(rejected.expect_err("there is no room").message(), "etcdserver: too many requests");
+    assert_eq!(
+        rejected.expect_err("alarm over the limit").message(),
+        "etcdserver: too many requests"
+    );
 }

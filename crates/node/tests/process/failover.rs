@@ -51,7 +51,7 @@ async fn kill_leaders(nodes: usize) {
         let began = Instant::now();
         cluster.kill_node(leader);
         if kill % 2 == 0 {
-            cluster.process(leader).start().expect("the node starts");
+            cluster.process(leader).start().expect("start node");
         }
         load.wait_for_more_writes(300).await;
         gaps.push(load.longest_gap(began));
@@ -59,19 +59,11 @@ async fn kill_leaders(nodes: usize) {
         load.wait_for_more_writes(100).await;
     }
     gaps.sort_unstable();
-    println!("{nodes} nodes, {KILLS} leaders killed; without a write for {gaps:?}");
+    println!("{nodes} nodes, {KILLS} leaders killed; write gaps {gaps:?}");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    assert!(
-        gaps[KILLS - 1] < MAX_AFTER_KILL,
-        "the longest time without a write is {:?}",
-        gaps[KILLS - 1]
-    );
-    assert!(
-        gaps[KILLS / 2] < MEDIAN_AFTER_KILL,
-        "half of the times are {:?} or longer",
-        gaps[KILLS / 2]
-    );
+    assert!(gaps[KILLS - 1] < MAX_AFTER_KILL, "the longest write gap is {:?}", gaps[KILLS - 1]);
+    assert!(gaps[KILLS / 2] < MEDIAN_AFTER_KILL, "the median write gap is {:?}", gaps[KILLS / 2]);
 }
 
 /// A leader that gets SIGTERM must transfer its leadership before it stops.
@@ -83,7 +75,7 @@ async fn writes_hardly_pause_when_the_leader_stops() {
     for _ in 0..STOPS {
         let leader = cluster.wait_leader().await;
         let began = Instant::now();
-        let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("it stops");
+        let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
         assert!(status.success(), "{status}");
         load.wait_for_more_writes(300).await;
         gaps.push(load.longest_gap(began));
@@ -91,14 +83,10 @@ async fn writes_hardly_pause_when_the_leader_stops() {
         load.wait_for_more_writes(100).await;
     }
     gaps.sort_unstable();
-    println!("{STOPS} leaders stopped; without a write for {gaps:?}");
+    println!("{STOPS} leaders stopped; write gaps {gaps:?}");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    assert!(
-        gaps[STOPS - 1] < MAX_AFTER_STOP,
-        "the longest time without a write is {:?}",
-        gaps[STOPS - 1]
-    );
+    assert!(gaps[STOPS - 1] < MAX_AFTER_STOP, "the longest write gap is {:?}", gaps[STOPS - 1]);
 }
 
 /// The leader is paused, or cut off from the network. Its connections stay open.
@@ -112,10 +100,10 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
     for _ in 0..PAUSES_AND_CUTS {
         let leader = cluster.wait_leader().await;
         let began = Instant::now();
-        cluster.process(leader).pause().expect("it can be paused");
+        cluster.process(leader).pause().expect("pause node");
         load.wait_for_more_writes(300).await;
         gaps.push(load.longest_gap(began));
-        cluster.process(leader).resume().expect("it goes on");
+        cluster.process(leader).resume().expect("resume node");
         cluster.start_all().await;
 
         let leader = cluster.wait_leader().await;
@@ -126,11 +114,11 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
         network.heal();
         cluster.start_all().await;
     }
-    println!("leaders paused and cut off; without a write for {gaps:?}");
+    println!("leaders paused and cut off; write gaps {gaps:?}");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    let longest = gaps.into_iter().max().expect("there are some");
-    assert!(longest < MAX_AFTER_PAUSE_OR_CUT, "the longest time without a write is {longest:?}");
+    let longest = gaps.into_iter().max().expect("at least one measurement");
+    assert!(longest < MAX_AFTER_PAUSE_OR_CUT, "the longest write gap is {longest:?}");
 }
 
 /// A follower cannot connect to the leader, but the leader still reaches the follower. There
@@ -146,15 +134,15 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
         [leader, cluster.others(leader)[1]].map(|node| cluster.endpoints()[node].clone());
     let load = Load::start("rejected", &endpoints, 8);
     load.wait_for_writes(1_000).await;
-    let term = cluster.status(leader).await.expect("the leader answers").raft_term;
+    let term = cluster.status(leader).await.expect("get leader status").raft_term;
     network.reject(follower, leader);
     let began = Instant::now();
     while began.elapsed() < REJECTED_FOR {
         load.wait_for_more_writes(500).await;
-        let status = cluster.status(leader).await.expect("the leader answers");
+        let status = cluster.status(leader).await.expect("get leader status");
         assert_eq!(status.raft_term, term, "there was an election after {:?}", began.elapsed());
     }
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     network.accept(leader).await;
     let record = load.stop().await;
     cluster.verify(&record).await;
@@ -164,15 +152,15 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
     let _alone = run_alone();
-    let hanging = TempDir::with_prefix("balsa-hanging-").expect("a temporary directory");
+    let hanging = TempDir::with_prefix("balsa-hanging-").expect("create temp dir");
     let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);
     load.wait_for_writes(1_000).await;
     let leader = cluster.wait_leader().await;
-    let pid = cluster.process(leader).pid().expect("it runs").to_string();
+    let pid = cluster.process(leader).pid().expect("node is running").to_string();
     let began = Instant::now();
-    std::fs::write(hanging.path().join(&pid), "").expect("a file can be made");
+    std::fs::write(hanging.path().join(&pid), "").expect("create file");
     cluster.wait_other_leader(leader).await;
     load.wait_for_more_writes(500).await;
     let gap = load.longest_gap(began);
@@ -180,7 +168,7 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
         "the leader's disk hangs; without a write for {gap:?}, all else took {:?}",
         began.elapsed()
     );
-    std::fs::remove_file(hanging.path().join(&pid)).expect("it was there");
+    std::fs::remove_file(hanging.path().join(&pid)).expect("remove hang marker");
     load.wait_for_more_writes(500).await;
     let record = load.stop().await;
     cluster.verify(&record).await;

@@ -99,7 +99,7 @@ const BROKEN: &[&str] = &[
 
 /// A node's response.
 #[derive(Debug, PartialEq)]
-struct Answer {
+struct Response {
     status: u16,
     headers: BTreeMap<String, String>,
     body: Body,
@@ -113,20 +113,20 @@ enum Body {
 }
 
 #[tokio::test]
-async fn json_requests_are_answered_as_by_etcd() {
+async fn json_responses_match_etcd() {
     let endpoint = format!("{}:2379", loopback());
     let requests = requests();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for program in [etcd_tools().join("etcd"), balsa()] {
         let _node = SingleNode::start(&program, &endpoint).await;
         let mut of_program = Vec::new();
         for request in &requests {
             of_program.push(ask(&endpoint, request).await);
         }
-        answers.push(of_program);
+        responses.push(of_program);
     }
-    let balsa = answers.pop().expect("there are answers of two programs");
-    let etcd = answers.pop().expect("there are answers of two programs");
+    let balsa = responses.pop().expect("responses from both servers");
+    let etcd = responses.pop().expect("responses from both servers");
     let pairs = requests.iter().zip(etcd.iter().zip(&balsa));
     let wrong = pairs.filter(|(_, (etcd, balsa))| etcd != balsa);
     let wrong: Vec<String> = wrong
@@ -169,30 +169,30 @@ fn paths() -> Vec<&'static str> {
     let source = include_str!("../../../etcd-api/src/gateway/mod.rs");
     let rows = source.lines().filter(|line| line.starts_with("    (\"/v3/"));
     let paths: Vec<&str> = rows.filter_map(|row| row.split('"').nth(1)).collect();
-    assert_eq!(paths.len(), 51, "etcd has this many");
+    assert_eq!(paths.len(), 51, "the number of paths differs from etcd's");
     paths
 }
 
-async fn ask(endpoint: &str, request: &str) -> Answer {
+async fn ask(endpoint: &str, request: &str) -> Response {
     let exchange = async {
         let mut stream = TcpStream::connect(endpoint).await?;
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok::<String, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<String, std::io::Error>(response)
     };
-    let answer =
-        timeout(STEP_TIMEOUT, exchange).await.unwrap_or_else(|_| panic!("{request}: no answer"));
-    let answer = answer.unwrap_or_else(|error| panic!("{request}: {error}"));
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let response =
+        timeout(STEP_TIMEOUT, exchange).await.unwrap_or_else(|_| panic!("{request}: no response"));
+    let response = response.unwrap_or_else(|error| panic!("{request}: {error}"));
+    let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     let (status, headers) = head.split_once("\r\n").unwrap_or((head, ""));
     let status = status.split(' ').nth(1).and_then(|status| status.parse().ok());
     let headers = headers.lines().filter_map(|line| line.split_once(": "));
     let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()));
     let is_broken = BROKEN.iter().any(|broken| request.ends_with(&format!("\r\n\r\n{broken}")));
     let values = serde_json::Deserializer::from_str(body).into_iter().collect();
-    Answer {
-        status: status.expect("a status"),
+    Response {
+        status: status.expect("parse HTTP status"),
         headers: headers.filter(|(name, _)| HEADERS.contains(&name.as_str())).collect(),
         body: match values {
             Ok(values) => Body::Json(without_differences(values, is_broken)),

@@ -30,7 +30,7 @@ const MAX_IDLE_BYTES: u64 = 64 << 10;
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 32 << 10;
 /// How many times the large response is requested: 3 GB in total.
-const UNREAD_ANSWERS: usize = 500;
+const UNREAD_RESPONSES: usize = 500;
 /// The memory that all unread responses may use in the node, in bytes.
 const MAX_UNREAD_BYTES: u64 = 384 << 20;
 
@@ -53,7 +53,7 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let (pid, endpoint) = (cluster.pids()[leader], cluster.endpoints()[leader].clone());
-    let term = cluster.status(leader).await.expect("it answers").raft_term;
+    let term = cluster.status(leader).await.expect("get status").raft_term;
     let load = Load::start("idle", &cluster.endpoints(), 8);
     load.wait_for_writes(1_000).await;
     let (files, before) = (open_files(pid), memory(pid));
@@ -67,18 +67,18 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
         }
     }
     let each = memory(pid).saturating_sub(before) / IDLE_CONNECTIONS as u64;
-    println!("{each} bytes a connection");
-    assert!(each <= MAX_IDLE_BYTES, "{each} bytes a connection");
+    println!("{each} bytes per connection");
+    assert!(each <= MAX_IDLE_BYTES, "{each} bytes per connection");
     load.wait_for_more_writes(1_000).await;
     let put = PutRequest { key: "new".into(), value: "1".into(), ..PutRequest::default() };
-    Connection::new(&endpoint).put(put, CALL_TIMEOUT).await.expect("a new client is served");
-    assert!(open_files(pid) >= files + IDLE_CONNECTIONS, "all of them are open");
+    Connection::new(&endpoint).put(put, CALL_TIMEOUT).await.expect("put from a new client");
+    assert!(open_files(pid) >= files + IDLE_CONNECTIONS, "some idle connections were closed");
 
     drop(connections);
     until("the connections are gone", async || open_files(pid) < files + AT_ONCE).await;
-    let status = cluster.status(leader).await.expect("it answers");
+    let status = cluster.status(leader).await.expect("get status");
     assert_eq!(status.raft_term, term, "there was an election");
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -86,7 +86,7 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
 /// A client sends many requests and never reads the responses. The node must eventually reject its
 /// requests, and keep serving other clients.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_reads_its_answers_is_rejected() {
+async fn a_client_that_never_reads_its_responses_is_rejected() {
     let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
@@ -95,7 +95,7 @@ async fn a_client_that_never_reads_its_answers_is_rejected() {
     for number in 0..KEYS {
         let key = format!("large/{number:04}").into();
         let put = PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..Default::default() };
-        other_client.put(put, CALL_TIMEOUT).await.expect("it is written");
+        other_client.put(put, CALL_TIMEOUT).await.expect("put");
     }
     let all =
         RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
@@ -103,28 +103,28 @@ async fn a_client_that_never_reads_its_answers_is_rejected() {
     load.wait_for_writes(1_000).await;
     let before = memory(pid);
 
-    let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL");
-    let unread = url.connect().await.expect("the node listens");
+    let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL");
+    let unread = url.connect().await.expect("connect to node");
     let mut requests = JoinSet::new();
-    for _ in 0..UNREAD_ANSWERS {
+    for _ in 0..UNREAD_RESPONSES {
         requests.spawn(request_without_reading(unread.clone(), all.clone()));
     }
-    let answers = requests.join_all().await;
-    let rejected = answers.iter().filter(|answer| is_rejected(answer)).count();
+    let responses = requests.join_all().await;
+    let rejected = responses.iter().filter(|response| is_rejected(response)).count();
     let grown = memory(pid).saturating_sub(before);
-    println!("{rejected} of {UNREAD_ANSWERS} rejected, {grown} bytes grown");
+    println!("{rejected} of {UNREAD_RESPONSES} rejected, {grown} bytes grown");
     assert!(
-        rejected > 0 && rejected < UNREAD_ANSWERS,
-        "{rejected} of {UNREAD_ANSWERS} are rejected"
+        rejected > 0 && rejected < UNREAD_RESPONSES,
+        "{rejected} of {UNREAD_RESPONSES} are rejected"
     );
-    assert!(grown <= MAX_UNREAD_BYTES, "it grew by {grown} bytes");
+    assert!(grown <= MAX_UNREAD_BYTES, "memory grew by {grown} bytes");
 
-    let read = other_client.range(all, CALL_TIMEOUT).await.expect("others are served");
+    let read = other_client.range(all, CALL_TIMEOUT).await.expect("read from another client");
     assert_eq!(read.kvs.len(), KEYS);
     load.wait_for_more_writes(1_000).await;
-    assert_eq!(load.failed(), 0, "all writes are done");
-    drop((answers, unread));
-    until("all answers are gone", async || {
+    assert_eq!(load.failed(), 0, "writes failed");
+    drop((responses, unread));
+    until("all responses are freed", async || {
         cluster.metric(leader, "balsa_unread_answer_bytes").await == 0.0
     })
     .await;
@@ -148,29 +148,29 @@ async fn canceled_calls_free_their_memory() {
     wait_for_no_open_requests(&cluster, leader).await;
 
     for node in cluster.others(leader) {
-        cluster.process(node).pause().expect("it can be paused");
+        cluster.process(node).pause().expect("pause node");
     }
     cancel_calls(&endpoint, CANCELED_CALLS / 2, &mut random).await;
     wait_for_no_open_requests(&cluster, leader).await;
     for node in cluster.others(leader) {
-        cluster.process(node).resume().expect("it goes on");
+        cluster.process(node).resume().expect("resume node");
     }
     let grown = memory(pid).saturating_sub(before);
-    println!("{grown} bytes grown");
-    assert!(grown <= MAX_CANCELED_BYTES, "it grew by {grown} bytes");
+    println!("memory grew by {grown} bytes");
+    assert!(grown <= MAX_CANCELED_BYTES, "memory grew by {grown} bytes");
     cluster.wait_leader().await;
     let put = PutRequest { key: "after".into(), value: "1".into(), ..PutRequest::default() };
-    cluster.connection(leader).put(put, CALL_TIMEOUT).await.expect("it serves");
+    cluster.connection(leader).put(put, CALL_TIMEOUT).await.expect("put");
 }
 
 /// Opens an HTTP/2 connection and sends nothing more.
 async fn connect_idle(endpoint: String) -> TcpStream {
-    let mut stream = TcpStream::connect(&endpoint).await.expect("it listens");
+    let mut stream = TcpStream::connect(&endpoint).await.expect("connect to node");
     let empty_settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let hello = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &empty_settings].concat();
-    stream.write_all(&hello).await.expect("it is read");
-    let mut answer = [0; 9];
-    stream.read_exact(&mut answer).await.expect("it sends its settings");
+    stream.write_all(&hello).await.expect("write to socket");
+    let mut response = [0; 9];
+    stream.read_exact(&mut response).await.expect("read HTTP/2 settings");
     stream
 }
 
@@ -180,19 +180,19 @@ async fn request_without_reading(
     request: RangeRequest,
 ) -> http::Response<Body> {
     let message = request.encode_to_vec();
-    let length = u32::try_from(message.len()).expect("it is short").to_be_bytes();
+    let length = u32::try_from(message.len()).expect("length fits in u32").to_be_bytes();
     let body = [&[0], &length[..], &message].concat();
     let request = Request::post("/etcdserverpb.KV/Range")
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(Body::new(axum::body::Body::from(body)))
-        .expect("the request is valid");
-    poll_fn(|context| channel.poll_ready(context)).await.expect("the connection holds");
-    channel.call(request).await.expect("it answers")
+        .expect("build request");
+    poll_fn(|context| channel.poll_ready(context)).await.expect("connection stays open");
+    channel.call(request).await.expect("call succeeds")
 }
 
-fn is_rejected(answer: &http::Response<Body>) -> bool {
-    let status = Status::from_header_map(answer.headers());
+fn is_rejected(response: &http::Response<Body>) -> bool {
+    let status = Status::from_header_map(response.headers());
     status.is_some_and(|status| status.message() == "etcdserver: too many requests")
 }
 
@@ -241,5 +241,5 @@ async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
 }
 
 fn open_files(pid: u32) -> usize {
-    fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs").count()
+    fs::read_dir(format!("/proc/{pid}/fd")).expect("list directory").count()
 }

@@ -29,7 +29,7 @@ const MAX_FLIPS: u64 = 8;
 
 /// How long to wait for the response to an invalid request, and how long a client must be silent
 /// before its request counts as complete.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const SILENCE: Duration = Duration::from_millis(300);
 
 /// The allowed growth of the node's memory, in bytes.
@@ -64,7 +64,7 @@ async fn send_invalid_to_leader(seed: u64, valid: &[u8], port: Port) {
     let leader = cluster.wait_leader().await;
     let load = Load::start("invalid", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000).await;
-    let term = cluster.status(leader).await.expect("it answers").raft_term;
+    let term = cluster.status(leader).await.expect("get status").raft_term;
     let memory = cluster.metric(leader, "process_resident_memory_bytes").await;
 
     let (address, counter) = match port {
@@ -73,7 +73,7 @@ async fn send_invalid_to_leader(seed: u64, valid: &[u8], port: Port) {
         }
         Port::Peer => {
             let url = cluster.peer_url(leader);
-            let address = url.strip_prefix("http://").expect("it is a URL").to_owned();
+            let address = url.strip_prefix("http://").expect("valid URL").to_owned();
             (address, "balsa_peer_connections_broken_total")
         }
     };
@@ -84,11 +84,11 @@ async fn send_invalid_to_leader(seed: u64, valid: &[u8], port: Port) {
 
     let grown = cluster.metric(leader, "process_resident_memory_bytes").await - memory;
     println!("{broken} connections broken, {grown:.0} bytes grown");
-    assert!(grown < MAX_GROWN_BYTES, "it grew by {grown} bytes");
+    assert!(grown < MAX_GROWN_BYTES, "memory grew by {grown} bytes");
     load.wait_for_more_writes(1_000).await;
-    let status = cluster.status(leader).await.expect("it answers");
+    let status = cluster.status(leader).await.expect("get status");
     assert_eq!(status.raft_term, term, "there was an election");
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -122,11 +122,11 @@ fn damage(request: &[u8], random: &mut Random) -> Vec<u8> {
 
 /// Sends bytes and waits briefly for a response.
 async fn send(address: Arc<str>, bytes: Vec<u8>) {
-    let mut stream = TcpStream::connect(&*address).await.expect("the port is served");
+    let mut stream = TcpStream::connect(&*address).await.expect("connect to port");
     // Writing fails if the node closes the connection early.
     if stream.write_all(&bytes).await.is_ok() && stream.shutdown().await.is_ok() {
-        let mut answer = Vec::new();
-        let _ = timeout(ANSWER_TIMEOUT, stream.read_to_end(&mut answer)).await;
+        let mut response = Vec::new();
+        let _ = timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut response)).await;
     }
 }
 
@@ -163,7 +163,7 @@ async fn record_peer_request() -> Vec<u8> {
             [wire::lane_request::Message::Hello(hello), wire::lane_request::Message::Frame(frame)];
         let requests = messages.map(|message| wire::LaneRequest { message: Some(message) });
         let url = format!("http://{address}");
-        let mut peer = PeerClient::connect(url).await.expect("the listener takes it");
+        let mut peer = PeerClient::connect(url).await.expect("connect to listener");
         // The server never responds.
         let _ = peer.open_lane(tonic::codegen::tokio_stream::iter(requests)).await;
     })
@@ -176,16 +176,19 @@ async fn record_request<S>(end: &str, send: impl FnOnce(SocketAddr) -> S) -> Vec
 where
     S: Future<Output = ()> + Send + 'static,
 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-    let address = listener.local_addr().expect("it is bound");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a free port");
+    let address = listener.local_addr().expect("get local address");
     let sender = tokio::spawn(send(address));
-    let (mut stream, _) = listener.accept().await.expect("the client comes");
+    let (mut stream, _) = listener.accept().await.expect("accept connection");
     let (mut sent, mut buffer) = (Vec::new(), [0; 4096]);
     while let Ok(Ok(length @ 1..)) = timeout(SILENCE, stream.read(&mut buffer)).await {
         sent.extend_from_slice(&buffer[..length]);
     }
     sender.abort();
     let end = end.as_bytes();
-    assert!(sent.windows(end.len()).any(|bytes| bytes == end), "the request is whole");
+    assert!(
+        sent.windows(end.len()).any(|bytes| bytes == end),
+        "the recorded request is incomplete"
+    );
     sent
 }

@@ -124,19 +124,19 @@ async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Lo
     if let Some(loss) = loss {
         let process = cluster.process(leader);
         match loss {
-            Loss::Kill => process.kill().expect("it can be killed"),
+            Loss::Kill => process.kill().expect("kill node"),
             Loss::Stop => {
-                process.stop(STEP_TIMEOUT).expect("it stops");
+                process.stop(STEP_TIMEOUT).expect("stop node");
             }
             Loss::Pause => {
-                process.pause().expect("it can be paused");
+                process.pause().expect("pause node");
                 // The leader reads this request only after the lease has expired.
                 renewal = Some(tokio::spawn(renew(lazy(&old), id..id + 1)));
             }
             Loss::Transfer => {
                 let target = cluster.id(other).await;
                 let moved = cluster.connection(leader).move_leader(target, CALL_TIMEOUT).await;
-                moved.expect("the leadership is transferred");
+                moved.expect("transfer leadership");
             }
         }
         cluster.wait_other_leader(leader).await;
@@ -152,12 +152,15 @@ async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Lo
     assert!(lasted >= plan.ttl, "lease {id} has expired early: {loss:?}");
     match loss {
         Some(Loss::Kill | Loss::Stop) => cluster.start_all().await,
-        Some(Loss::Pause) => cluster.process(leader).resume().expect("it goes on"),
+        Some(Loss::Pause) => cluster.process(leader).resume().expect("resume node"),
         Some(Loss::Transfer) | None => {}
     }
     if let Some(renewal) = renewal {
-        let ttls = renewal.await.expect("it does not panic");
-        assert!(ttls.as_ref().is_ok_and(|ttls| *ttls == [0]), "the lease has expired: {ttls:?}");
+        let ttls = renewal.await.expect("task panicked");
+        assert!(
+            ttls.as_ref().is_ok_and(|ttls| *ttls == [0]),
+            "an expired lease was renewed: {ttls:?}"
+        );
     }
 }
 
@@ -171,18 +174,18 @@ async fn check_deletions(endpoint: &str, expired: &[i64]) {
         filters: vec![FilterType::Noput.into()],
         ..Default::default()
     };
-    let mut watches = Watches::open(connect(endpoint).await, request).await.expect("it opens");
+    let mut watches = Watches::open(connect(endpoint).await, request).await.expect("open stream");
     let mut events = Vec::new();
     while events.len() < KEYS * expired.len() {
-        events.extend(watches.next().await.expect("it answers").events);
+        events.extend(watches.next().await.expect("next response").events);
     }
-    let deleted = events.into_iter().map(|event| event.kv.expect("it has a key"));
+    let deleted = events.into_iter().map(|event| event.kv.expect("event has a key"));
     let deleted: Vec<KeyValue> = deleted.collect();
     for (id, keys) in expired.iter().zip(deleted.chunks(KEYS)) {
         let (prefix, revision) = (prefix(*id), keys[0].mod_revision);
         let is_of_lease = |kv: &KeyValue| kv.key.starts_with(prefix.as_bytes());
         let are_together = keys.iter().all(|kv| is_of_lease(kv) && kv.mod_revision == revision);
-        assert!(are_together, "the keys of lease {id} are deleted in one revision: {keys:?}");
+        assert!(are_together, "lease {id} was not deleted in one revision: {keys:?}");
     }
 }
 
@@ -247,7 +250,7 @@ async fn keep(
             tokio::task::yield_now().await;
         };
         let lost = leases.clone().zip(&ttls).find(|(_, left)| **left != ttl.as_secs() as i64);
-        assert_eq!(lost, None, "a lease that was renewed in time, and its TTL");
+        assert_eq!(lost, None, "a lease expired despite timely renewals");
         renewals.fetch_add(ttls.len() as u64, Ordering::Relaxed);
         tokio::time::sleep_until(next).await;
     }
@@ -256,12 +259,13 @@ async fn keep(
 /// Renews leases on one stream. Returns their TTLs, which are 0 for those that are gone.
 async fn renew(channel: Channel, leases: Range<i64>) -> Result<Vec<i64>, Status> {
     let requests = tokio_stream::iter(leases.clone().map(|id| LeaseKeepAliveRequest { id }));
-    let answers = LeaseClient::new(channel).lease_keep_alive(requests).await?;
-    let (mut answers, mut ttls) = (answers.into_inner(), Vec::new());
+    let responses = LeaseClient::new(channel).lease_keep_alive(requests).await?;
+    let (mut responses, mut ttls) = (responses.into_inner(), Vec::new());
     for id in leases {
-        let answer = answers.message().await?.ok_or_else(|| Status::aborted("it has ended"))?;
-        assert_eq!(answer.id, id, "the answers have the order of the requests");
-        ttls.push(answer.ttl);
+        let response =
+            responses.message().await?.ok_or_else(|| Status::aborted("the stream ended"))?;
+        assert_eq!(response.id, id, "responses are out of order");
+        ttls.push(response.ttl);
     }
     Ok(ttls)
 }
@@ -270,7 +274,7 @@ async fn renew(channel: Channel, leases: Range<i64>) -> Result<Vec<i64>, Status>
 pub async fn grant(channel: &Channel, id: i64, ttl: Duration) {
     let request = LeaseGrantRequest { id, ttl: ttl.as_secs() as i64 };
     let granted = LeaseClient::new(channel.clone()).lease_grant(request).await;
-    granted.expect("it is granted");
+    granted.expect("grant lease");
 }
 
 /// Writes keys, each with its lease.
@@ -282,7 +286,7 @@ pub async fn attach(endpoint: &str, keys: Vec<(String, i64)>) {
             RequestOp { request: Some(Request::RequestPut(put)) }
         };
         let txn = TxnRequest { success: keys.iter().map(put).collect(), ..Default::default() };
-        connection.txn(txn, CALL_TIMEOUT).await.expect("they are written");
+        connection.txn(txn, CALL_TIMEOUT).await.expect("write keys");
     }
 }
 
@@ -294,10 +298,10 @@ pub async fn count_keys(endpoint: &str, prefix: &str) -> i64 {
         count_only: true,
         ..Default::default()
     };
-    Connection::new(endpoint).range(range, STEP_TIMEOUT).await.expect("the read is answered").count
+    Connection::new(endpoint).range(range, STEP_TIMEOUT).await.expect("count keys").count
 }
 
 /// A channel that connects on first use, and reconnects after a failure.
 fn lazy(endpoint: &str) -> Channel {
-    Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL").connect_lazy()
+    Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL").connect_lazy()
 }

@@ -73,10 +73,10 @@ async fn a_history_with_kills_pauses_and_partitions_is_linearizable() {
     let (calls, unanswered): (Vec<_>, Vec<_>) = clients.join_all().await.into_iter().unzip();
     let (calls, unanswered) = (calls.concat(), unanswered.concat());
     let puts = calls.iter().filter(|call| matches!(call.done, Done::Put { .. })).count();
-    println!("{} calls were answered, {puts} of them puts, during {faults} faults", calls.len());
-    assert!(puts > 1_000 && calls.len() - puts > 1_000, "there is little to check");
-    check(&calls).expect("it is linearizable");
-    println!("{} puts had no answer", unanswered.len());
+    println!("{} calls completed, {puts} of them puts, during {faults} faults", calls.len());
+    assert!(puts > 1_000 && calls.len() - puts > 1_000, "too few calls to check");
+    check(&calls).expect("history is linearizable");
+    println!("{} puts got no response", unanswered.len());
     let history = calls.iter().map(Call::operation).chain(unanswered);
     linearizability::check(history).unwrap_or_else(|why| panic!("{why}"));
 }
@@ -89,12 +89,12 @@ async fn inject_fault(cluster: &mut TestCluster, network: &Network, number: usiz
     match number % 4 {
         0 => cluster.kill_node(node),
         1 => network.partition(&[node]),
-        2 => cluster.process(node).pause().expect("it can be paused"),
+        2 => cluster.process(node).pause().expect("pause node"),
         _ => network.cut(node, (node + 1) % cluster.size()),
     }
     tokio::time::sleep(FAULT_LASTS).await;
     if number % 4 == 2 {
-        cluster.process(node).resume().expect("it goes on");
+        cluster.process(node).resume().expect("resume node");
     }
     network.heal();
     cluster.start_all().await;
@@ -122,11 +122,11 @@ async fn use_keys(
         let began = start.elapsed();
         let name = Bytes::from(format!("key {key}"));
         let value = (number % 2 == 0).then(|| next_value.fetch_add(1, Ordering::Relaxed));
-        let answer = match value {
+        let response = match value {
             Some(value) => put(connection, name, value).await,
             None => get(connection, name).await,
         };
-        match answer {
+        match response {
             Some((revision, done)) => {
                 calls.push(Call { key, began, ended: start.elapsed(), revision, done });
             }
@@ -155,23 +155,23 @@ impl Call {
 }
 
 fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).expect("the test lasts a minute")
+    u64::try_from(time.as_micros()).expect("time fits in u64")
 }
 
 async fn put(connection: &mut Connection, key: Bytes, value: u64) -> Option<(i64, Done)> {
     let put = PutRequest { key, value: value.to_string().into(), ..PutRequest::default() };
-    let answer = connection.put(put, CALL_TIMEOUT).await.ok()?;
-    Some((answer.header?.revision, Done::Put { value }))
+    let response = connection.put(put, CALL_TIMEOUT).await.ok()?;
+    Some((response.header?.revision, Done::Put { value }))
 }
 
 async fn get(connection: &mut Connection, key: Bytes) -> Option<(i64, Done)> {
     let range = RangeRequest { key, ..RangeRequest::default() };
-    let answer = connection.range(range, CALL_TIMEOUT).await.ok()?;
-    let found = answer.kvs.first().map(|pair| {
+    let response = connection.range(range, CALL_TIMEOUT).await.ok()?;
+    let found = response.kvs.first().map(|pair| {
         let value = std::str::from_utf8(&pair.value).ok().and_then(|text| text.parse().ok());
-        (value.expect("values are numbers"), pair.mod_revision)
+        (value.expect("parse value"), pair.mod_revision)
     });
-    Some((answer.header?.revision, Done::Got(found)))
+    Some((response.header?.revision, Done::Got(found)))
 }
 
 /// Checks that revision order is a valid linearization: each call takes effect between its start
@@ -193,7 +193,7 @@ fn check(calls: &[Call]) -> Result<(), String> {
         };
         let known = written.insert((call.key, revision), value);
         if known.is_some_and(|known| known != value) {
-            return Err(format!("two answers have different values for one revision: {call:?}"));
+            return Err(format!("two responses disagree on a revision's value: {call:?}"));
         }
     }
     check_values(calls, &written)?;
@@ -258,7 +258,7 @@ mod tests {
         let blank = call(0, 1, 1, Done::Got(None));
         let of_an_unknown_write = got(40, 50, 4, 4);
         let calls = [blank, put(5, 20, 2), got(10, 15, 2, 2), put(18, 30, 3), of_an_unknown_write];
-        check(&calls).expect("each call fits between its beginning and its end");
+        check(&calls).expect("history is linearizable");
     }
 
     #[test]

@@ -16,7 +16,7 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
         .connection(first)
         .move_leader(next_id, CALL_TIMEOUT)
         .await
-        .expect("the leadership is transferred");
+        .expect("transfer leadership");
     let successor = format!("{next_id:x} (n{})", next + 1);
     cluster
         .wait_for_log(first, &["stepping down", "a leadership transfer was requested", &successor])
@@ -24,11 +24,11 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
 
     let (url, is_learner) = (cluster.peer_url(3), true);
     let added = cluster.connection(next).add_member(&url, is_learner, CALL_TIMEOUT).await;
-    let added = added.expect("it is added");
+    let added = added.expect("add member");
     let rejected = cluster.connection(next).promote_member(added, CALL_TIMEOUT).await;
-    rejected.expect_err("it was never started");
+    rejected.expect_err("transfer to a member that never started");
     cluster.wait_for_log(next, &["rejected", &format!("promote {added:x}")]).await;
-    cluster.connection(next).remove_member(added, CALL_TIMEOUT).await.expect("it is removed");
+    cluster.connection(next).remove_member(added, CALL_TIMEOUT).await.expect("remove member");
 
     cluster.kill_node(first);
     cluster.kill_node(last);

@@ -82,7 +82,7 @@ async fn write_and_watch(streams: usize, rounds: usize, time: Duration) -> [Dura
         let events: Events = clients.join_all().await.into_iter().flatten().collect();
         let wrong =
             writes.events.iter().find(|(watch, written)| events.get(*watch) != Some(*written));
-        assert_eq!(wrong, None, "the watch and the revisions of its events");
+        assert_eq!(wrong, None, "a watch got the wrong revisions");
         assert_eq!(events.len(), writes.events.len(), "watches with events");
         watched.extend(writes.latencies);
         // Otherwise tearing down the watches would delay the next round's baseline writes.
@@ -116,13 +116,13 @@ async fn open(endpoint: &str, streams: usize) -> Vec<Watches> {
                 ..Default::default()
             });
             let first = requests.next().expect("each stream has a watch");
-            let mut watches = Watches::open(channel, first).await.expect("it opens");
+            let mut watches = Watches::open(channel, first).await.expect("open stream");
             for request in requests {
                 watches.send(RequestUnion::CreateRequest(request));
             }
             for _ in own {
-                let answer = watches.next().await.expect("it answers");
-                assert!(answer.created && !answer.canceled, "{answer:?}");
+                let response = watches.next().await.expect("next response");
+                assert!(response.created && !response.canceled, "{response:?}");
             }
             watches
         });
@@ -134,23 +134,23 @@ async fn open(endpoint: &str, streams: usize) -> Vec<Watches> {
 async fn read(mut watches: Watches, mut end: watch::Receiver<i64>) -> Events {
     let mut events = Events::new();
     loop {
-        let answer = tokio::select! {
-            answer = watches.next() => answer.expect("it answers"),
+        let response = tokio::select! {
+            response = watches.next() => response.expect("next watch response"),
             Ok(()) = end.changed() => {
                 watches.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                 continue;
             }
         };
         // A progress notification: all events up to this revision have been delivered.
-        let Ok(watch) = usize::try_from(answer.watch_id - 1) else {
-            if answer.header.expect("it has one").revision >= *end.borrow() {
+        let Ok(watch) = usize::try_from(response.watch_id - 1) else {
+            if response.header.expect("response header").revision >= *end.borrow() {
                 return events;
             }
             watches.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             continue;
         };
-        for event in answer.events {
-            let kv = event.kv.expect("an event has a key");
+        for event in response.events {
+            let kv = event.kv.expect("event has a key");
             assert_eq!(kv.key, key(watch), "watch {watch}");
             events.entry(watch).or_default().push(kv.mod_revision);
         }
@@ -173,7 +173,7 @@ struct Writes {
 
 impl Writes {
     fn last_revision(&self) -> i64 {
-        self.events.values().flatten().copied().max().expect("there are writes")
+        self.events.values().flatten().copied().max().expect("at least one write")
     }
 }
 
@@ -191,8 +191,8 @@ async fn write(connection: &Connection, time: Duration) -> Writes {
                 value: vec![7; 256].into(),
                 ..Default::default()
             };
-            let answer = connection.put(put, CALL_TIMEOUT).await.expect("it is written");
-            (watch, answer.header.expect("it has one").revision, begin.elapsed())
+            let response = connection.put(put, CALL_TIMEOUT).await.expect("put");
+            (watch, response.header.expect("response header").revision, begin.elapsed())
         });
     }
     let mut writes = Writes::default();
@@ -231,20 +231,23 @@ async fn stop_with_watches(limit: Duration) {
         let leader = cluster.wait_leader().await;
         let watches = open(&cluster.endpoints()[leader], streams).await;
         let clients = watches.into_iter().map(|mut watches| async move {
-            let answer = watches.next().await;
-            (answer.expect_err("there are no events"), Instant::now())
+            let response = watches.next().await;
+            (response.expect_err("watch must end without events"), Instant::now())
         });
         let clients: JoinSet<(Status, Instant)> = clients.collect();
         let began = Instant::now();
-        let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("it stops");
+        let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
         let took = began.elapsed();
         let ends = clients.join_all().await;
-        let last = ends.iter().map(|(_, at)| *at - began).max().expect("there are some");
+        let last = ends.iter().map(|(_, at)| *at - began).max().expect("at least one measurement");
         println!("{streams} streams: stopped after {took:?}, the last watch after {last:?}");
         assert!(status.success(), "{status}");
         let other = ends.iter().find(|(error, _)| error.code() != Code::Unavailable);
         assert!(other.is_none(), "{other:?}");
-        assert!(took < limit && last < limit, "it took {took:?}, and {last:?} for the last watch");
+        assert!(
+            took < limit && last < limit,
+            "stopping took {took:?}, and {last:?} for the last watch"
+        );
     }
 }
 
@@ -279,15 +282,15 @@ async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
         call_timeout: CALL_TIMEOUT,
         pids: cluster.pids(),
     };
-    load::run(&plan).await.expect("it runs");
+    load::run(&plan).await.expect("run load");
     let endpoint = cluster.endpoints().swap_remove(leader);
     let (mut alone, mut watched) = (load::Measurement::new(), load::Measurement::new());
     for _ in 0..ROUNDS {
-        alone.add_sequential(&load::run(&plan).await.expect("it runs"));
+        alone.add_sequential(&load::run(&plan).await.expect("run load"));
         let next = cluster.revision(leader).await + 1;
         let mut client = WatchingClient::new(vec![endpoint.clone()], next);
         tokio::select! {
-            measure = load::run(&plan) => watched.add_sequential(&measure.expect("it runs")),
+            measure = load::run(&plan) => watched.add_sequential(&measure.expect("run load")),
             () = client.read_through(i64::MAX) => unreachable!("there are not so many revisions"),
         }
         client.read_through(cluster.revision(leader).await).await;

@@ -37,7 +37,7 @@ async fn all_members_are_replaced_under_load() {
             shrink(&mut cluster, &load, &mut members, initial_member).await;
         }
     }
-    assert_eq!(members, [3, 4, 5], "all first members are replaced");
+    assert_eq!(members, [3, 4, 5], "not all initial members were replaced");
     load.wait_for_more_writes(2_000).await;
 
     let (gap, failures) = (load.longest_gap(began), load.failures());
@@ -46,7 +46,7 @@ async fn all_members_are_replaced_under_load() {
     println!("{} writes, longest gap {gap:?}, failed {failures:?}", record.acknowledged());
     assert!(gap < LONGEST_GAP, "no write was acknowledged for {gap:?}");
     assert!(failures.is_empty(), "in {changes} changes of the leader: {failures:?}");
-    let names = cluster.connection(3).members(CALL_TIMEOUT).await.expect("the members are listed");
+    let names = cluster.connection(3).members(CALL_TIMEOUT).await.expect("list members");
     let mut names: Vec<String> = names.into_iter().map(|member| member.name).collect();
     names.sort();
     assert_eq!(names, ["n4", "n5", "n6"]);
@@ -67,21 +67,21 @@ async fn a_removed_member_stops_now_and_after_each_start() {
     cluster.remove(running, stopped_id).await;
     cluster.remove(leader, id).await;
     let status = cluster.process(running).wait(STEP_TIMEOUT).expect("the removed member stops");
-    assert!(status.success(), "it ended with {status}");
+    assert!(status.success(), "the node exited with {status}");
     assert!(cluster.process(running).log_end().contains("permanently removed from the cluster"));
 
     let term = cluster.term().await;
     for node in [running, stopped] {
-        cluster.process(node).start().expect("it starts again");
-        let status = cluster.process(node).wait(STEP_TIMEOUT).expect("it stops again");
-        assert!(status.success(), "node {node} ended with {status}");
+        cluster.process(node).start().expect("restart node");
+        let status = cluster.process(node).wait(STEP_TIMEOUT).expect("removed member stops again");
+        assert!(status.success(), "node {node} exited with {status}");
         assert!(cluster.process(node).log_end().contains("permanently removed from the cluster"));
     }
     assert_eq!(cluster.term().await, term, "there was an election");
     let load = Load::start("left", &[cluster.endpoints().swap_remove(leader)], 2);
     load.wait_for_writes(100).await;
     let record = load.stop().await;
-    assert_eq!(record.unknown(), 0, "the last member is a majority");
+    assert_eq!(record.unknown(), 0, "writes failed on the last member");
 }
 
 /// A member with a deleted directory must not start under its old id. An operator removes it and
@@ -99,23 +99,23 @@ async fn a_lost_directory_is_replaced_by_another_member() {
     wait_until_recorded(&mut cluster, lost, other).await;
 
     cluster.kill_node(lost);
-    fs::remove_dir_all(&directory).expect("the directory can be wiped");
-    cluster.process(lost).start().expect("it starts");
-    let status = cluster.process(lost).wait(STEP_TIMEOUT).expect("it ends by itself");
+    fs::remove_dir_all(&directory).expect("wipe data directory");
+    cluster.process(lost).start().expect("start process");
+    let status = cluster.process(lost).wait(STEP_TIMEOUT).expect("node exits");
     assert_eq!(status.code(), Some(1));
     let log = cluster.process(lost).log_end();
     assert!(log.contains("remove the member and add it again"), "{log}");
-    assert!(!directory.join("log").exists(), "nothing was begun in the empty directory");
+    assert!(!directory.join("log").exists(), "a log was created in the empty directory");
 
     let logs = [0, 1, 2].map(|node| cluster.directory().join(format!("n{}.log", node + 1)));
-    let read = || logs.each_ref().map(|log| fs::read_to_string(log).expect("a log can be read"));
+    let read = || logs.each_ref().map(|log| fs::read_to_string(log).expect("read node log"));
     let before = read().map(|log| log.len());
     cluster.remove(other, id).await;
     let url = cluster.peer_url(lost);
     cluster.add(other, &url, false).await;
     cluster.rejoin(lost, &[0, 1, 2]);
     cluster.start_node(lost).await;
-    assert_ne!(cluster.id(lost).await, id, "ids are never used again");
+    assert_ne!(cluster.id(lost).await, id, "a member id was reused");
     cluster.verify(&record).await;
     for (log, before) in read().iter().zip(before) {
         let errors: Vec<_> =
@@ -137,15 +137,15 @@ async fn the_last_member_makes_a_new_cluster() {
     let [lost, stopped] = cluster.others(last)[..] else { panic!("three members have two others") };
     let ids = (cluster.cluster_id(last).await, cluster.id(last).await);
     let log = |cluster: &mut TestCluster| {
-        fs::read_to_string(&cluster.process(last).spec().log).expect("its log can be read")
+        fs::read_to_string(&cluster.process(last).spec().log).expect("read node log")
     };
 
     cluster.kill_node(last);
     let force = ("ETCD_FORCE_NEW_CLUSTER".into(), "true".into());
     cluster.process(last).spec_mut().env.push(force);
-    cluster.process(last).start().expect("it starts");
-    let status = cluster.process(last).wait(STEP_TIMEOUT).expect("it ends by itself");
-    assert_eq!(status.code(), Some(1), "a majority runs");
+    cluster.process(last).start().expect("start process");
+    let status = cluster.process(last).wait(STEP_TIMEOUT).expect("node exits");
+    assert_eq!(status.code(), Some(1), "the node must fail while a quorum is running");
     assert!(log(&mut cluster).contains("a majority of the members is running"));
 
     cluster.kill_node(lost);
@@ -155,13 +155,12 @@ async fn the_last_member_makes_a_new_cluster() {
     assert_eq!((cluster.cluster_id(last).await, cluster.id(last).await), ids);
     cluster.verify(&record).await;
 
-    cluster.process(stopped).start().expect("it comes back with its old directory");
-    let status =
-        cluster.process(stopped).wait(STEP_TIMEOUT).expect("it stops because it was removed");
-    assert!(status.success(), "it ended with {status}");
+    cluster.process(stopped).start().expect("restart with the old directory");
+    let status = cluster.process(stopped).wait(STEP_TIMEOUT).expect("removed member stops");
+    assert!(status.success(), "the node exited with {status}");
 
     fs::remove_dir_all(cluster.directory().join(format!("n{}", lost + 1)))
-        .expect("it can be wiped");
+        .expect("wipe data directory");
     let url = cluster.peer_url(lost);
     cluster.add(last, &url, false).await;
     cluster.rejoin(lost, &[last, lost]);
@@ -171,11 +170,11 @@ async fn the_last_member_makes_a_new_cluster() {
     // effect.
     cluster.kill_node(lost);
     cluster.kill_node(last);
-    cluster.process(last).start().expect("it starts");
+    cluster.process(last).start().expect("start process");
     cluster.start_node(lost).await;
     assert!(log(&mut cluster).contains("was already forced"));
     cluster.verify(&record).await;
-    let members = cluster.connection(last).members(CALL_TIMEOUT).await.expect("they are listed");
+    let members = cluster.connection(last).members(CALL_TIMEOUT).await.expect("list members");
     assert_eq!(members.len(), 2);
 }
 
@@ -183,7 +182,7 @@ async fn the_last_member_makes_a_new_cluster() {
 /// records it after the first contact.
 async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) {
     let header =
-        cluster.status(node).await.expect("the node answers").header.expect("has a header");
+        cluster.status(node).await.expect("get node status").header.expect("response header");
     let identity = Identity {
         cluster: header.cluster_id,
         node: NodeId(header.member_id),
@@ -191,21 +190,21 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
         storage_id: 0,
     };
     let peer = NodeId(cluster.id(by).await);
-    let address: PeerAddress = cluster.peer_url(by).parse().expect("an address");
+    let address: PeerAddress = cluster.peer_url(by).parse().expect("parse address");
     cluster
         .until("the directory is recorded", STEP_TIMEOUT, async |_| {
-            let answer = check_lost_data_directory(
+            let response = check_lost_data_directory(
                 &identity,
                 &Options::default(),
                 peer,
                 std::slice::from_ref(&address),
             )
             .await;
-            let earlier = answer.map_err(|error| Status::unavailable(error.to_string()))?;
+            let earlier = response.map_err(|error| Status::unavailable(error.to_string()))?;
             Ok(earlier.storage_id.map(drop))
         })
         .await
-        .expect("the leader records it");
+        .expect("leader records the storage id");
 }
 
 /// Adds a member, waits until it is a voter and ready, and then moves clients onto it.
@@ -215,7 +214,7 @@ async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, 
     let url = cluster.peer_url(node);
     let id = cluster.add(via, &url, is_learner).await;
     if is_learner {
-        cluster.process(node).start().expect("the learner starts");
+        cluster.process(node).start().expect("start learner");
         cluster
             .until("the learner serves only serializable reads", STEP_TIMEOUT, async |cluster| {
                 let read = RangeRequest { key: "key".into(), ..RangeRequest::default() };
@@ -235,7 +234,7 @@ async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, 
             .until("the learner is promoted", STEP_TIMEOUT, async |_| {
                 match connection.promote_member(id, CALL_TIMEOUT).await {
                     Err(status) if status.message().contains("in sync with leader") => Ok(None),
-                    answer => answer.map(Some),
+                    response => response.map(Some),
                 }
             })
             .await
@@ -257,7 +256,7 @@ async fn shrink(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>
     let via = members[members.len() - 1];
     cluster.remove(via, id).await;
     let status = cluster.process(node).wait(STEP_TIMEOUT).expect("the removed member stops");
-    assert!(status.success(), "node {node} ended with {status}");
+    assert!(status.success(), "node {node} exited with {status}");
     load.wait_for_more_writes(500).await;
 }
 
@@ -288,17 +287,17 @@ impl TestCluster {
 }
 
 /// Returns `None` if the cluster is unhealthy, and any other result unchanged.
-fn retry_if_unhealthy<T>(answer: Result<T, Status>) -> Result<Option<Result<T, Status>>, Status> {
-    match answer {
+fn retry_if_unhealthy<T>(response: Result<T, Status>) -> Result<Option<Result<T, Status>>, Status> {
+    match response {
         Err(status)
             if status.code() == Code::Unavailable && status.message().contains("unhealthy") =>
         {
             Ok(None)
         }
-        answer => Ok(Some(answer)),
+        response => Ok(Some(response)),
     }
 }
 
-fn expect_success<T>(answer: Result<Result<T, Status>, ProcessError>) -> T {
-    answer.expect("the cluster becomes healthy").expect("the change is made")
+fn expect_success<T>(response: Result<Result<T, Status>, ProcessError>) -> T {
+    response.expect("the cluster becomes healthy").expect("change membership")
 }

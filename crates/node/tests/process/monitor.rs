@@ -12,19 +12,19 @@ use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
 
 async fn members(endpoint: &str) -> MembersResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
-    let members = client.expect("it listens").members(MembersRequest {}).await;
-    members.expect("it answers").into_inner()
+    let members = client.expect("connect to node").members(MembersRequest {}).await;
+    members.expect("call Members").into_inner()
 }
 
 async fn prefixes(endpoint: &str) -> PrefixesResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
-    let prefixes = client.expect("it listens").prefixes(PrefixesRequest { depth: 1 }).await;
-    prefixes.expect("it answers").into_inner()
+    let prefixes = client.expect("connect to node").prefixes(PrefixesRequest { depth: 1 }).await;
+    prefixes.expect("call Prefixes").into_inner()
 }
 
 async fn put(endpoint: &str, key: String) {
     let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
-    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("it is written");
+    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("put");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,39 +38,39 @@ async fn any_member_describes_all_also_while_one_is_down() {
     }
     for endpoint in &endpoints {
         cluster
-            .until("all members answer and have applied the writes", STEP_TIMEOUT, async |_| {
+            .until("all members respond and have applied the writes", STEP_TIMEOUT, async |_| {
                 let members = members(endpoint).await.members;
                 let statuses: Vec<_> = members.iter().filter_map(|it| it.status.clone()).collect();
                 let are_equal = statuses.iter().all(|it| it.revision == 21 && it.keys == 12);
                 Ok((statuses.len() == 3 && are_equal).then_some(()))
             })
             .await
-            .expect("they do");
-        let answer = members(endpoint).await;
+            .expect("all members report the writes");
+        let response = members(endpoint).await;
         let leads = |status: Option<Role>| status == Some(Role::Leader);
         let role = |member: &proto::balsa::monitor::v1::Member| {
             member.status.as_ref().map(|status| status.role())
         };
-        let leaders: Vec<_> = answer.members.iter().filter(|it| leads(role(it))).collect();
-        let [found] = leaders[..] else { panic!("one member leads: {answer:?}") };
+        let leaders: Vec<_> = response.members.iter().filter(|it| leads(role(it))).collect();
+        let [found] = leaders[..] else { panic!("expected one leader: {response:?}") };
         assert_eq!(found.id, cluster.id(leader).await);
-        let status = found.status.as_ref().expect("it answered");
+        let status = found.status.as_ref().expect("member has a status");
         let count = |durations: &Option<proto::balsa::monitor::v1::Durations>| -> u64 {
-            let durations = durations.as_ref().expect("it is always there");
+            let durations = durations.as_ref().expect("field is always set");
             durations.buckets.iter().map(|bucket| bucket.count).sum()
         };
-        assert_eq!(count(&status.writes), 20, "the clients wrote there");
+        assert_eq!(count(&status.writes), 20, "writes counted by the member");
         assert!(count(&status.log_syncs) > 0 && status.received_bytes > 0);
 
-        let answer = prefixes(endpoint).await;
+        let response = prefixes(endpoint).await;
         let list = |prefixes: Vec<proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
             let usage = |it: proto::balsa::monitor::v1::Prefix| (it.prefix, it.keys, it.amount);
             prefixes.into_iter().map(usage).collect()
         };
-        let writes = answer.writes.expect("it is always there");
+        let writes = response.writes.expect("field is always set");
         assert_eq!((writes.changes, writes.first_revision, writes.last_revision), (20, 2, 21));
         assert_eq!(list(writes.prefixes), [("/a/b/".into(), 10, 10), ("/a/c/".into(), 2, 10)]);
-        let space = answer.space.expect("a small store is read at once");
+        let space = response.space.expect("space usage is available");
         let names: Vec<_> = space.prefixes.iter().map(|it| (&it.prefix[..], it.keys)).collect();
         assert_eq!(names, [(&b"/a/b/"[..], 10), (b"/a/c/", 2)]);
     }
@@ -79,9 +79,9 @@ async fn any_member_describes_all_also_while_one_is_down() {
     let (down_id, other) = (cluster.id(down).await, cluster.others(leader)[1]);
     cluster.kill_node(down);
     for node in [leader, other] {
-        let answer = members(&endpoints[node]).await;
-        assert_eq!((answer.members.len(), answer.responder), (3, cluster.id(node).await));
-        for member in answer.members {
+        let response = members(&endpoints[node]).await;
+        assert_eq!((response.members.len(), response.responder), (3, cluster.id(node).await));
+        for member in response.members {
             assert_eq!(member.status.is_some(), member.id != down_id, "{member:?}");
             assert_eq!(member.failure.is_empty(), member.id != down_id, "{member:?}");
         }

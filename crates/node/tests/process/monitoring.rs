@@ -119,7 +119,7 @@ async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
     let mut firing = Vec::from_iter((0..3).flat_map(|node| ALERTS.map(|alert| (node, alert))));
     while !firing.is_empty() {
         let names: Vec<_> = firing.iter().map(|(node, (name, _))| (node, name)).collect();
-        assert!(began.elapsed() < STEP_TIMEOUT, "these alerts never stop: {names:?}");
+        assert!(began.elapsed() < STEP_TIMEOUT, "these alerts keep firing: {names:?}");
         let windows = measure(&mut cluster, &load).await;
         firing.retain(|(node, (_, fires))| fires(&windows[*node]));
         for window in &windows {
@@ -127,7 +127,7 @@ async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
                 window.now(name);
             }
             for name in TRAFFIC {
-                assert!(window.grown(name) > 0.0, "{name} does not grow");
+                assert!(window.grown(name) > 0.0, "{name} did not increase");
             }
         }
     }
@@ -146,7 +146,7 @@ async fn measure(cluster: &mut TestCluster, load: &Load) -> Vec<Window> {
     load.wait_for_more_writes(1_000).await;
     for (node, window) in windows.iter_mut().enumerate() {
         let read = RangeRequest { key: "watched".into(), ..RangeRequest::default() };
-        cluster.connection(node).range(read, CALL_TIMEOUT).await.expect("it reads");
+        cluster.connection(node).range(read, CALL_TIMEOUT).await.expect("read");
         let measured = format!("{ROUND_TRIPS}_count");
         let enough = total(&window.before, &measured) + 2.0;
         cluster
@@ -156,7 +156,7 @@ async fn measure(cluster: &mut TestCluster, load: &Load) -> Vec<Window> {
                 Ok((total(&samples(&page), &measured) >= enough).then_some(()))
             })
             .await
-            .expect("it is measured");
+            .expect("enough round trips are measured");
         window.after = scrape(cluster, node).await;
         window.seconds = began.elapsed().as_secs_f64();
     }
@@ -165,7 +165,7 @@ async fn measure(cluster: &mut TestCluster, load: &Load) -> Vec<Window> {
 
 async fn scrape(cluster: &TestCluster, node: usize) -> Samples {
     let page = http_get(&cluster.endpoints()[node], "/metrics", CALL_TIMEOUT).await;
-    samples(&page.expect("a node shows its metrics"))
+    samples(&page.expect("fetch metrics"))
 }
 
 type Labels = BTreeMap<String, String>;
@@ -177,13 +177,13 @@ type Samples = BTreeMap<String, BTreeMap<Labels, f64>>;
 fn samples(page: &str) -> Samples {
     let mut samples = Samples::new();
     for line in page.lines().filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase())) {
-        let (series, value) = line.rsplit_once(' ').expect("a series and its value");
+        let (series, value) = line.rsplit_once(' ').expect("line is `series value`");
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
         let labels = labels.trim_end_matches('}').split(',').filter_map(|label| {
             let (name, value) = label.split_once('=')?;
             Some((name.to_owned(), value.trim_matches('"').to_owned()))
         });
-        let value = value.parse().expect("a sample is a number");
+        let value = value.parse().expect("parse sample");
         samples.entry(name.to_owned()).or_default().insert(labels.collect(), value);
     }
     samples
@@ -245,7 +245,7 @@ impl Window {
         let mut histograms: BTreeMap<Vec<String>, Vec<(f64, f64)>> = BTreeMap::new();
         for (mut series, count) in self.growth(&name, &by, keep) {
             let bound = series.pop().expect("a bucket has a bound");
-            let bound = bound.parse().expect("a bound is a number");
+            let bound = bound.parse().expect("parse bucket bound");
             histograms.entry(series).or_default().push((bound, count));
         }
         let highest = histograms.into_values().map(|mut buckets| {

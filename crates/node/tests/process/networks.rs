@@ -51,7 +51,7 @@ async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
     }
     println!("{} writes in {:?}", load.acknowledged() - before, began.elapsed());
     network.heal();
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -75,7 +75,7 @@ async fn a_leader_with_slow_links_stays_the_leader() {
     }
     network.heal();
     load.wait_for_more_writes(1_000).await;
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -111,7 +111,7 @@ async fn a_flapping_link_causes_no_election_and_no_failed_write() {
         assert_eq!(cluster.term().await, term, "there was an election after {flaps} flaps");
     }
     println!("{flaps} flaps");
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }

@@ -38,13 +38,13 @@ const REJECTION: &str = "etcdserver: too many requests";
 const CLIENT_TIMED_OUT: &str = "no response within";
 
 /// A client's backoff after a rejection.
-const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(500);
+const REJECTION_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The number of probe clients, which measure the latency of rejections.
 const PROBES: usize = 64;
 
 /// A probe client's backoff after a rejection.
-const PROBE_PAUSE: Duration = Duration::from_millis(20);
+const PROBE_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The bandwidth of slow peer links, in bytes per second: low enough to leave the CPU partly idle.
 const SLOW_LINK_BANDWIDTH: u64 = 12 << 20;
@@ -84,7 +84,7 @@ enum Bottleneck {
     /// The peer links. The CPU is partly idle.
     Links,
     /// The CPU, which the nodes share with 2,000 clients.
-    Processors,
+    Cpu,
 }
 
 /// With slow links, the nodes must reject excess requests immediately.
@@ -96,8 +96,8 @@ async fn with_slow_links_excess_requests_are_rejected_at_once() {
 /// With a saturated CPU, the nodes must reject excess requests and still serve the others. Latency
 /// is not checked, because the clients wait for the CPU too.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_busy_processors_excess_requests_are_rejected() {
-    overload(Bottleneck::Processors, Duration::from_secs(20)).await;
+async fn with_a_saturated_cpu_excess_requests_are_rejected() {
+    overload(Bottleneck::Cpu, Duration::from_secs(20)).await;
 }
 
 /// Like the first test, but long enough to detect slow memory growth.
@@ -134,10 +134,10 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     let mut cluster = TestCluster::start(3, &[]).await;
     let network = match bottleneck {
         Bottleneck::Links => Some(Network::between(&mut cluster).await),
-        Bottleneck::Processors => None,
+        Bottleneck::Cpu => None,
     };
     let leader = cluster.wait_leader().await;
-    let term = cluster.status(leader).await.expect("it answers").raft_term;
+    let term = cluster.status(leader).await.expect("get status").raft_term;
     let endpoint = cluster.endpoints()[leader].clone();
     if let Some(network) = &network {
         let slow_link = Link { bytes_per_second: Some(SLOW_LINK_BANDWIDTH), ..Link::default() };
@@ -163,7 +163,7 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
         // After the overload, RocksDB compacts the files written during it. This takes CPU, so the
         // nodes are slower than before. The mean of both rates is what they can sustain during the
         // overload.
-        Bottleneck::Processors => (before + after) / 2.0,
+        Bottleneck::Cpu => (before + after) / 2.0,
     };
     let memory: Vec<u64> = cluster.pids().into_iter().map(peak_memory).collect();
     println!(
@@ -177,15 +177,13 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
         all.other_errors,
     );
     for node in 0..cluster.size() {
-        let status = cluster.status(node).await.expect("it answers");
+        let status = cluster.status(node).await.expect("get status");
         assert_eq!(status.raft_term, term, "there was an election");
     }
     assert!(memory.iter().all(|bytes| *bytes <= MAX_MEMORY_BYTES), "memory in bytes: {memory:?}");
     let (rejected, min_part) = match bottleneck {
         Bottleneck::Links => (by_probes.rejected.len(), MIN_THROUGHPUT),
-        Bottleneck::Processors => {
-            (by_probes.rejected.len() + all.rejected.len(), MIN_THROUGHPUT_BUSY)
-        }
+        Bottleneck::Cpu => (by_probes.rejected.len() + all.rejected.len(), MIN_THROUGHPUT_BUSY),
     };
     if rejected < MIN_REJECTIONS {
         return Err("too few requests were rejected, so there was no overload".to_owned());
@@ -193,7 +191,7 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     if during < min_part * best {
         return Err(format!("{during:.0} writes a second in the overload, {best:.0} normally"));
     }
-    if bottleneck == Bottleneck::Processors {
+    if bottleneck == Bottleneck::Cpu {
         all.other_errors.retain(|error| !error.contains(CLIENT_TIMED_OUT));
     }
     if !all.other_errors.is_empty() {
@@ -224,15 +222,15 @@ impl ProbeClients {
         let stopped = Arc::clone(&must_stop);
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let writing = write_until(stopped, &endpoint, "probe", PROBES, PROBE_PAUSE);
-            runtime.expect("a runtime").block_on(writing)
+            let writing = write_until(stopped, &endpoint, "probe", PROBES, PROBE_BACKOFF);
+            runtime.expect("build runtime").block_on(writing)
         });
         ProbeClients { must_stop, thread }
     }
 
     fn end(self) -> Outcome {
         self.must_stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it does not panic")
+        self.thread.join().expect("task panicked")
     }
 }
 
@@ -245,24 +243,23 @@ async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
             .on_thread_start(lower_priority)
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("build runtime");
         let writing = runtime.spawn(async move {
             let must_stop = Arc::new(AtomicBool::new(false));
             let stopped = Arc::clone(&must_stop);
-            let writing =
-                write_until(stopped, &endpoint, "overload", clients, PAUSE_AFTER_REJECTION);
+            let writing = write_until(stopped, &endpoint, "overload", clients, REJECTION_BACKOFF);
             let stop = async {
                 tokio::time::sleep(duration).await;
                 must_stop.store(true, Ordering::Relaxed);
             };
             tokio::join!(writing, stop).0
         });
-        runtime.block_on(writing).expect("they do not panic")
+        runtime.block_on(writing).expect("client task panicked")
     });
     tokio::task::spawn_blocking(|| clients_thread.join())
         .await
-        .expect("it ends")
-        .expect("it does not panic")
+        .expect("join client thread")
+        .expect("task panicked")
 }
 
 /// Runs writing clients until `must_stop` is set.

@@ -85,7 +85,7 @@ async fn pages_without_quorum(program: &Path, requests: &[String]) -> Vec<Page> 
     while ask(&endpoint, "GET /health").await.lines
         != [r#"{"health":"false","reason":"RAFT NO LEADER"}"#]
     {
-        assert!(began.elapsed() < STEP_TIMEOUT, "it does not notice the missing leader");
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not notice the lost leader");
     }
     ask_all(&endpoint, requests).await
 }
@@ -146,9 +146,9 @@ fn requests() -> Vec<String> {
 
 #[track_caller]
 fn compare(requests: &[String], pages: &[Vec<Page>]) {
-    let [etcd_pages, balsa_pages] = pages else { panic!("there are answers of two programs") };
-    let answers = requests.iter().zip(etcd_pages.iter().zip(balsa_pages));
-    let wrong = answers.filter(|(_, (etcd, balsa))| etcd != balsa);
+    let [etcd_pages, balsa_pages] = pages else { panic!("expected pages from two servers") };
+    let responses = requests.iter().zip(etcd_pages.iter().zip(balsa_pages));
+    let wrong = responses.filter(|(_, (etcd, balsa))| etcd != balsa);
     let wrong: Vec<String> = wrong
         .map(|(request, (etcd, balsa))| format!("{request}\n   etcd: {etcd:?}\n  balsa: {balsa:?}"))
         .collect();
@@ -175,15 +175,15 @@ async fn ask(endpoint: &str, request: &str) -> Page {
         let mut stream = TcpStream::connect(endpoint).await?;
         let head = format!("{request} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
         stream.write_all(head.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok::<String, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<String, std::io::Error>(response)
     };
     // Without a quorum, etcd takes several seconds to respond.
-    let answer = timeout(STEP_TIMEOUT, exchange).await;
-    let answer = answer.unwrap_or_else(|_| panic!("{request}: no answer"));
-    let answer = answer.unwrap_or_else(|error| panic!("{request}: {error}"));
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let response = timeout(STEP_TIMEOUT, exchange).await;
+    let response = response.unwrap_or_else(|_| panic!("{request}: no response"));
+    let response = response.unwrap_or_else(|error| panic!("{request}: {error}"));
+    let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     let (status, headers) = head.split_once("\r\n").unwrap_or((head, ""));
     let status = status.split(' ').nth(1).and_then(|status| status.parse().ok());
     let headers = headers.lines().filter_map(|line| line.split_once(": "));
@@ -191,7 +191,7 @@ async fn ask(endpoint: &str, request: &str) -> Page {
     let mut lines: Vec<String> = body.lines().map(str::to_owned).collect();
     lines.sort_unstable();
     Page {
-        status: status.expect("a status"),
+        status: status.expect("parse HTTP status"),
         headers: headers.filter(|(name, _)| HEADERS.contains(&name.as_str())).collect(),
         lines,
     }

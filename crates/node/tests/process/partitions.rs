@@ -42,12 +42,18 @@ async fn a_minority_serves_only_serializable_reads() {
             serializable,
             ..RangeRequest::default()
         };
-        let old = connection.range(range(true), STEP_TIMEOUT).await.expect("it serves what it has");
+        let old = connection
+            .range(range(true), STEP_TIMEOUT)
+            .await
+            .expect("serializable read in the minority");
         assert_eq!(old.kvs.len(), 10);
         let began = Instant::now();
-        let read = connection.range(range(false), STEP_TIMEOUT).await.expect_err("it cannot know");
+        let read = connection
+            .range(range(false), STEP_TIMEOUT)
+            .await
+            .expect_err("linearizable read in the minority");
         let put = PutRequest { key: "minority".into(), ..PutRequest::default() };
-        let write = connection.put(put, STEP_TIMEOUT).await.expect_err("it has no majority");
+        let write = connection.put(put, STEP_TIMEOUT).await.expect_err("put in the minority");
         for status in [read, write] {
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
             assert_eq!(status.message(), "etcdserver: request timed out");
@@ -60,7 +66,7 @@ async fn a_minority_serves_only_serializable_reads() {
     let healed = Instant::now();
     network.heal();
     cluster.verify(&record).await;
-    assert!(healed.elapsed() < MAX_CONVERGENCE_TIME, "it took {:?}", healed.elapsed());
+    assert!(healed.elapsed() < MAX_CONVERGENCE_TIME, "convergence took {:?}", healed.elapsed());
 }
 
 /// First the leader receives nothing from the others, then the others receive nothing from the

@@ -5,13 +5,13 @@
 use testkit::repository;
 
 #[test]
-fn the_released_program_contains_no_planted_bug() {
-    let program = std::fs::read(env!("CARGO_BIN_EXE_balsa")).expect("the program can be read");
+fn the_release_binary_contains_no_planted_bug() {
+    let program = std::fs::read(env!("CARGO_BIN_EXE_balsa")).expect("read the binary");
     let names: Vec<String> = repository::planted_bugs().into_values().flatten().collect();
     assert!(names.len() > 30, "only {} bugs can be planted", names.len());
     let planted: Vec<&String> = names.iter().filter(|name| contains_text(&program, name)).collect();
-    assert!(planted.is_empty(), "balsa holds {planted:?}");
-    assert!(contains_text(&program, "data-dir"), "a text of the program is found");
+    assert!(planted.is_empty(), "balsa contains {planted:?}");
+    assert!(contains_text(&program, "data-dir"), "the search missed a known string");
 }
 
 fn contains_text(program: &[u8], name: &str) -> bool {

@@ -42,7 +42,7 @@ async fn a_write_is_one_trace_over_three_members() {
     let name = |node: usize| format!("n{}", node + 1);
     for (trace, node) in [(1, leader), (2, cluster.others(leader)[0])] {
         let mut client = KvClient::new(connect(&cluster.endpoints()[node]).await);
-        client.put(traced(put(), trace, true)).await.expect("it is done");
+        client.put(traced(put(), trace, true)).await.expect("put");
 
         let mut expected = BTreeSet::from([(name(leader), "proposal")]);
         expected.extend([PUT, "admission", "answer"].map(|span| (name(node), span)));
@@ -56,7 +56,7 @@ async fn a_write_is_one_trace_over_three_members() {
             (found.collect::<BTreeSet<_>>(), spans.len()),
             (expected.clone(), expected.len())
         );
-        let call = spans.iter().find(|span| span.name == PUT).expect("it was found above");
+        let call = spans.iter().find(|span| span.name == PUT).expect("the call has a span");
         for span in &spans {
             let parent = if span.name == PUT { CLIENT_SPAN } else { call.id };
             assert!(span.parent == parent && span.start <= span.end, "{span:?}");
@@ -65,15 +65,17 @@ async fn a_write_is_one_trace_over_three_members() {
 
     // Unsampled calls have no spans, and a read has different ones.
     let mut client = KvClient::new(connect(&cluster.endpoints()[leader]).await);
-    client.put(traced(put(), 3, false)).await.expect("it is done");
-    client.put(put()).await.expect("it is done");
+    client.put(traced(put(), 3, false)).await.expect("put");
+    client.put(put()).await.expect("put");
     let mut invalid = Request::new(put());
-    invalid.metadata_mut().insert("traceparent", "00-nonsense".parse().expect("it is ASCII"));
+    invalid
+        .metadata_mut()
+        .insert("traceparent", "00-nonsense".parse().expect("parse metadata value"));
     client.put(invalid).await.expect("an invalid header is ignored");
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
-    client.range(traced(get, 4, true)).await.expect("it is done");
+    client.range(traced(get, 4, true)).await.expect("range read");
     // A member flushes its spans on shutdown.
-    cluster.process(leader).stop(STEP_TIMEOUT).expect("it stops");
+    cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
     let names: BTreeSet<_> = collector.trace(4, 4).await.into_iter().map(|it| it.name).collect();
     assert!(names.iter().eq(["admission", "answer", "etcdserverpb.KV/Range", "read index"]));
     let traces = collector.received.borrow().spans.iter().map(|span| span.trace).collect();
@@ -128,7 +130,7 @@ async fn a_missing_collector_fails_no_write() {
     load.stop().await;
 
     let collector = Collector::start(address);
-    cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("it is done");
+    cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
     cluster.wait_for_log(0, &["takes traces again"]).await;
     assert_eq!(cluster.log(0).matches("traces are lost").count(), 1);
     let name = "etcd_debugging_mvcc_current_revision";
@@ -143,7 +145,7 @@ async fn a_missing_collector_fails_no_write() {
 /// The collector sends its response headers, but no body. The export must time out.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
-async fn an_export_whose_answer_never_ends_is_given_up() {
+async fn an_export_whose_response_never_ends_times_out() {
     let address = free_address();
     let endless = async || Body::from_stream(stream::pending::<std::io::Result<Vec<u8>>>());
     let server = Server::builder().add_routes(Router::new().fallback(endless).into());
@@ -152,7 +154,7 @@ async fn an_export_whose_answer_never_ends_is_given_up() {
         (Collector::flags_for(address), format!("--otlp-metrics-address={address}"));
     let mut cluster = TestCluster::start(1, &[&flags[0], &flags[1], &push]).await;
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
-    client.put(traced(put(), 1, true)).await.expect("it is done");
+    client.put(traced(put(), 1, true)).await.expect("put");
     cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
     cluster.wait_for_log(0, &["metrics are lost", "timed out"]).await;
 }
@@ -164,7 +166,7 @@ async fn the_trace_of_a_lock_has_the_steps_of_its_write() {
     let cluster = TestCluster::start(1, &collector.flags().each_ref().map(String::as_str)).await;
     let mut client = LockClient::new(connect(&cluster.endpoints()[0]).await);
     let lock = LockRequest { name: "lock".into(), lease: 0 };
-    client.lock(traced(lock, 1, true)).await.expect("it is free");
+    client.lock(traced(lock, 1, true)).await.expect("acquire lock");
     let is_apply = |span: &Span| span.trace == 1 && span.name == "apply";
     collector.until("the span `apply`", |received| received.spans.iter().any(is_apply)).await;
 }
@@ -195,7 +197,7 @@ async fn median_coverage(
     let mut calls = Vec::new();
     for trace in first_trace..first_trace + 51 {
         let start = now();
-        client.put(traced(put(), trace, true)).await.expect("it is done");
+        client.put(traced(put(), trace, true)).await.expect("put");
         calls.push((trace, start, now()));
     }
     let mut coverages = Vec::new();
@@ -232,13 +234,14 @@ fn put() -> PutRequest {
 fn traced<T>(message: T, trace: u128, is_sampled: bool) -> Request<T> {
     let mut request = Request::new(message);
     let header = format!("00-{trace:032x}-{CLIENT_SPAN:016x}-0{}", u8::from(is_sampled));
-    request.metadata_mut().insert("traceparent", header.parse().expect("it is ASCII"));
+    request.metadata_mut().insert("traceparent", header.parse().expect("parse metadata value"));
     request
 }
 
 /// The current time in Unix nanoseconds.
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("it is later").as_nanos() as u64
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is after the epoch").as_nanos()
+        as u64
 }
 
 fn free_address() -> SocketAddr {
@@ -293,7 +296,11 @@ impl Collector {
         let mut received = self.received.subscribe();
         let is_in_time =
             tokio::time::timeout(STEP_TIMEOUT, received.wait_for(is_true)).await.is_ok();
-        assert!(is_in_time, "{what} did not come; spans: {:#?}", self.received.borrow().spans);
+        assert!(
+            is_in_time,
+            "timed out waiting for {what}; spans: {:#?}",
+            self.received.borrow().spans
+        );
     }
 
     /// Waits until a trace has this many spans, and returns them.

@@ -39,8 +39,8 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     cluster.kill_node(upgraded);
 
     let address = cluster.peer_url(upgraded);
-    let address = address.strip_prefix("http://").expect("it is a URL");
-    let address: SocketAddr = address.parse().expect("it is an address");
+    let address = address.strip_prefix("http://").expect("valid URL");
+    let address: SocketAddr = address.parse().expect("parse address");
     let (rejections, mut rejected) = watch::channel(0);
     let service = PeerServer::new(Upgraded { rejections });
     let upgrade = tokio::spawn(Server::builder().add_service(service).serve(address));
@@ -64,12 +64,12 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     }
     let enough =
         tokio::time::timeout(STEP_TIMEOUT, rejected.wait_for(|rejected| *rejected >= REJECTIONS));
-    enough.await.expect("the others dial again").expect("it runs");
+    enough.await.expect("peers reconnect").expect("fake peer is running");
     let why =
         format!("the peer has protocol version {OTHER_VERSION}, this node {PROTOCOL_VERSION}");
     for (node, by_peer, times) in [(leader, true, 1), (leader, false, 1), (other, true, 1)] {
         let log = fs::read_to_string(cluster.directory().join(format!("n{}.log", node + 1)));
-        let log = log.expect("the node writes a log");
+        let log = log.expect("read node log");
         let rejections_logged = log.lines().filter(|line| {
             line.contains("handshake rejected")
                 && line.contains(&why)
@@ -82,7 +82,7 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     load.wait_for_more_writes(500).await;
     assert_eq!(cluster.term().await, term, "there was an election");
     cluster.start_node(upgraded).await;
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -90,10 +90,10 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
 /// Sends a hello to a node, which must reject it. Returns the rejection. A hello is the first message
 /// of a lane, which is a stream between two nodes.
 async fn send_hello(url: &str, hello: wire::Hello) -> wire::Rejection {
-    let mut peer = PeerClient::connect(url.to_owned()).await.expect("the port is served");
+    let mut peer = PeerClient::connect(url.to_owned()).await.expect("connect to port");
     let greeting = wire::LaneRequest { message: Some(Question::Hello(hello)) };
-    let replies = peer.open_lane(iter([greeting])).await.expect("a hello is answered");
-    let first = replies.into_inner().message().await.expect("the answer is valid");
+    let replies = peer.open_lane(iter([greeting])).await.expect("open lane");
+    let first = replies.into_inner().message().await.expect("decode the response");
     match first.and_then(|reply| reply.message) {
         Some(Reply::Rejection(rejection)) => rejection,
         other => panic!("not rejected: {other:?}"),

@@ -67,7 +67,7 @@ impl RandomRequests {
         let (kv, leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
         // Without any watch there would be no notification to wait for.
         let first = WatchCreateRequest { key: "first".into(), ..Default::default() };
-        let watches = Watches::open(channel.clone(), first).await.expect("it opens");
+        let watches = Watches::open(channel.clone(), first).await.expect("open stream");
         let (random, ids, record) = (Random::new(seed), Vec::new(), Vec::new());
         let (revision, is_awaited) = (1, true);
         let mut requests =
@@ -107,42 +107,42 @@ impl RandomRequests {
     fn record<T: std::fmt::Debug>(
         &mut self,
         what: &str,
-        answer: Result<(Option<ResponseHeader>, T), Status>,
+        response: Result<(Option<ResponseHeader>, T), Status>,
     ) {
-        if let Ok((Some(header), _)) = &answer {
+        if let Ok((Some(header), _)) = &response {
             self.revision = header.revision;
         }
-        let answer = answer.map(|(_, content)| content);
-        let answer = answer.map_err(|status| (status.code(), status.message().to_owned()));
-        self.record.push(format!("{what} at {}: {answer:?}", self.revision));
+        let response = response.map(|(_, content)| content);
+        let response = response.map_err(|status| (status.code(), status.message().to_owned()));
+        self.record.push(format!("{what} at {}: {response:?}", self.revision));
     }
 
     async fn step(&mut self) {
         match self.random.below(20) {
             0..6 => {
                 let put = self.put();
-                let answer = self.kv.put(put).await.map(tonic::Response::into_inner);
-                self.record("put", answer.map(|answer| (answer.header, answer.prev_kv)));
+                let response = self.kv.put(put).await.map(tonic::Response::into_inner);
+                self.record("put", response.map(|response| (response.header, response.prev_kv)));
             }
             6..8 => {
                 let (key, range_end) = self.range();
                 let (key, range_end) = (key.into(), range_end.into());
                 let request = DeleteRangeRequest { key, range_end, prev_kv: false };
-                let answer = self.kv.delete_range(request).await.map(tonic::Response::into_inner);
-                self.record("delete", answer.map(|answer| (answer.header, answer.deleted)));
+                let response = self.kv.delete_range(request).await.map(tonic::Response::into_inner);
+                self.record("delete", response.map(|response| (response.header, response.deleted)));
             }
             8 => {
                 let puts = (0..3).map(|_| Step::RequestPut(self.put()));
                 let success = puts.map(|put| RequestOp { request: Some(put) }).collect();
                 let request = TxnRequest { success, ..Default::default() };
-                let answer = self.kv.txn(request).await.map(tonic::Response::into_inner);
-                self.record("txn", answer.map(|answer| (answer.header, answer.succeeded)));
+                let response = self.kv.txn(request).await.map(tonic::Response::into_inner);
+                self.record("txn", response.map(|response| (response.header, response.succeeded)));
             }
             9 => {
                 let revision = self.random.below(self.revision as u64 + 1) as i64;
                 let request = CompactionRequest { revision, physical: self.random.one_in(2) };
-                let answer = self.kv.compact(request).await.map(tonic::Response::into_inner);
-                self.record("compact", answer.map(|answer| (answer.header, revision)));
+                let response = self.kv.compact(request).await.map(tonic::Response::into_inner);
+                self.record("compact", response.map(|response| (response.header, revision)));
             }
             10 if self.ids.len() > 4 => {
                 let watch_id = self.ids.remove(self.random.below(5) as usize);
@@ -178,42 +178,46 @@ impl RandomRequests {
             0..2 => {
                 let ttl = [5000, 6000, i64::MAX][self.random.below(3) as usize];
                 let request = LeaseGrantRequest { id, ttl };
-                let answer = self.leases.lease_grant(request).await;
-                let answer = answer.map(tonic::Response::into_inner);
-                let answer = answer.map(|answer| (answer.header, (answer.id, answer.ttl)));
-                self.record(&format!("{request:?}"), answer);
+                let response = self.leases.lease_grant(request).await;
+                let response = response.map(tonic::Response::into_inner);
+                let response =
+                    response.map(|response| (response.header, (response.id, response.ttl)));
+                self.record(&format!("{request:?}"), response);
             }
             2 => {
-                let answer = self.leases.lease_revoke(LeaseRevokeRequest { id }).await;
-                let answer = answer.map(|answer| (answer.into_inner().header, ()));
-                self.record(&format!("revoke {id}"), answer);
+                let response = self.leases.lease_revoke(LeaseRevokeRequest { id }).await;
+                let response = response.map(|response| (response.into_inner().header, ()));
+                self.record(&format!("revoke {id}"), response);
             }
             3 => {
                 let request = LeaseTimeToLiveRequest { id, keys: self.random.one_in(2) };
-                let answer = self.leases.lease_time_to_live(request).await;
-                let answer = answer.map(tonic::Response::into_inner).map(|mut answer| {
-                    answer.keys.sort();
-                    (answer.header, (answer.ttl > 0, answer.granted_ttl, answer.keys))
+                let response = self.leases.lease_time_to_live(request).await;
+                let response = response.map(tonic::Response::into_inner).map(|mut response| {
+                    response.keys.sort();
+                    (response.header, (response.ttl > 0, response.granted_ttl, response.keys))
                 });
-                self.record(&format!("{request:?}"), answer);
+                self.record(&format!("{request:?}"), response);
             }
             4 => {
-                let answer = self.leases.lease_leases(LeaseLeasesRequest {}).await;
-                let answer = answer.map(tonic::Response::into_inner).map(|answer| {
-                    let mut ids: Vec<_> = answer.leases.iter().map(|lease| lease.id).collect();
+                let response = self.leases.lease_leases(LeaseLeasesRequest {}).await;
+                let response = response.map(tonic::Response::into_inner).map(|response| {
+                    let mut ids: Vec<_> = response.leases.iter().map(|lease| lease.id).collect();
                     ids.sort_unstable();
-                    (answer.header, ids)
+                    (response.header, ids)
                 });
-                self.record("leases", answer);
+                self.record("leases", response);
             }
             _ => {
                 let renewal = once(LeaseKeepAliveRequest { id });
-                let answers = self.leases.lease_keep_alive(renewal).await;
-                let mut answers = answers.expect("it opens").into_inner();
-                let answer = answers.message().await.map(|answer| answer.expect("it is answered"));
+                let responses = self.leases.lease_keep_alive(renewal).await;
+                let mut responses = responses.expect("open keep-alive stream").into_inner();
+                let response = responses
+                    .message()
+                    .await
+                    .map(|response| response.expect("keep-alive response"));
                 self.record(
                     &format!("renew {id}"),
-                    answer.map(|answer| (answer.header, answer.ttl)),
+                    response.map(|response| (response.header, response.ttl)),
                 );
             }
         }
@@ -223,22 +227,22 @@ impl RandomRequests {
     async fn let_lease_expire(&mut self, channel: Channel) {
         let lease = 9;
         let request = LeaseGrantRequest { id: lease, ttl: 2 };
-        self.leases.lease_grant(request).await.expect("it is granted");
+        self.leases.lease_grant(request).await.expect("grant lease");
         let keys = WatchCreateRequest {
             key: "short/".into(),
             range_end: "short0".into(),
             start_revision: self.revision + 1,
             ..Default::default()
         };
-        let mut watches = Watches::open(channel, keys).await.expect("it opens");
+        let mut watches = Watches::open(channel, keys).await.expect("open stream");
         for key in ["short/2", "short/1"] {
             let put = PutRequest { key: key.into(), lease, ..Default::default() };
-            self.kv.put(put).await.expect("it is attached");
+            self.kv.put(put).await.expect("put with lease");
         }
         let mut events = Vec::new();
         // Two puts and two deletions.
         while events.len() < 4 {
-            events.extend(watches.next().await.expect("it is open").events);
+            events.extend(watches.next().await.expect("next response").events);
         }
         self.record.push(format!("{events:?}"));
     }
@@ -253,16 +257,16 @@ impl RandomRequests {
                 is_asked = true;
             }
             // etcd does not respond while any watch has undelivered events.
-            let answer = timeout(Duration::from_millis(50), self.watches.next()).await;
-            let Ok(answer) = answer else {
+            let response = timeout(Duration::from_millis(50), self.watches.next()).await;
+            let Ok(response) = response else {
                 is_asked = false;
                 continue;
             };
-            let answer = answer.expect("it is open");
-            let id = answer.watch_id;
-            let revision = answer.header.as_ref().map_or(0, |header| header.revision);
+            let response = response.expect("watch stays open");
+            let id = response.watch_id;
+            let revision = response.header.as_ref().map_or(0, |header| header.revision);
             // A progress notification applies to all watches, and has the id -1.
-            if id == -1 && !answer.created {
+            if id == -1 && !response.created {
                 if revision >= self.revision && !self.is_awaited {
                     break;
                 }
@@ -270,24 +274,24 @@ impl RandomRequests {
                 continue;
             }
             let lines = returned.entry(id).or_default();
-            if answer.created {
+            if response.created {
                 self.is_awaited = false;
-                lines.push(format!("created {id} at {revision}: {:?}", answer.cancel_reason));
-                if !answer.canceled {
+                lines.push(format!("created {id} at {revision}: {:?}", response.cancel_reason));
+                if !response.canceled {
                     self.ids.push(id);
                 }
-            } else if answer.compact_revision != 0 {
-                lines.push(format!("compacted {id}: {} {revision}", answer.compact_revision));
+            } else if response.compact_revision != 0 {
+                lines.push(format!("compacted {id}: {} {revision}", response.compact_revision));
                 self.ids.retain(|found| *found != id);
                 // etcd sends no more progress on this stream until the client cancels this watch.
                 // It does respond to the cancellation.
                 let cancel = WatchCancelRequest { watch_id: id };
                 self.watches.send(RequestUnion::CancelRequest(cancel));
-            } else if answer.canceled {
+            } else if response.canceled {
                 self.is_awaited = false;
                 self.ids.retain(|found| *found != id);
             }
-            lines.extend(answer.events.iter().map(|event| format!("{id}: {event:?}")));
+            lines.extend(response.events.iter().map(|event| format!("{id}: {event:?}")));
         }
         self.record.extend(returned.into_values().flatten());
     }
@@ -336,16 +340,16 @@ async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i6
         RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 100, ..Default::default() };
     let first = cluster.connection(member).range(all.clone(), CALL_TIMEOUT).await;
     cluster.kill_node(member);
-    let mut page = first.expect("a page is read");
-    let revision = page.header.expect("it has one").revision;
+    let mut page = first.expect("read first page");
+    let revision = page.header.expect("response header").revision;
     let mut connection = cluster.connection((member + 1) % cluster.size());
     let mut count = page.kvs.len();
     while page.more {
-        let last = &page.kvs.last().expect("a page before the last has keys").key;
+        let last = &page.kvs.last().expect("non-final page has keys").key;
         let key = [last.as_ref(), b"\0"].concat().into();
         let rest = RangeRequest { key, revision, limit: 10_000, ..all.clone() };
         let read = async |_: &_| connection.range(rest.clone(), CALL_TIMEOUT).await.map(Some);
-        page = cluster.until("the next page", STEP_TIMEOUT, read).await.expect("it is read");
+        page = cluster.until("the next page", STEP_TIMEOUT, read).await.expect("read next page");
         count += page.kvs.len();
     }
     (revision, count as i64)
@@ -365,27 +369,27 @@ async fn a_client_that_does_not_read_costs_little_memory() {
     // The store itself needs memory for these writes. They are made before the measurement, so that
     // only the memory for the watch is measured.
     for _ in 0..WRITES {
-        kv.put(put.clone()).await.expect("it is written");
+        kv.put(put.clone()).await.expect("put");
     }
     let request = WatchCreateRequest { key: "key".into(), ..Default::default() };
-    let mut watches = Watches::open(connect(&endpoint).await, request).await.expect("it opens");
-    assert!(watches.next().await.expect("it answers").created);
+    let mut watches = Watches::open(connect(&endpoint).await, request).await.expect("open stream");
+    assert!(watches.next().await.expect("next response").created);
     let pid = cluster.pids()[0];
     let before = memory(pid);
     for _ in 0..WRITES {
         let put =
             PutRequest { key: "key".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
-        kv.put(put).await.expect("it is written");
+        kv.put(put).await.expect("put");
     }
     let grown = memory(pid).saturating_sub(before);
     println!("{} MB more memory", grown >> 20);
     assert!(grown < 64 << 20, "{} MB", grown >> 20);
     let mut next = WRITES + 2;
     while next < 2 * WRITES + 2 {
-        for event in watches.next().await.expect("it answers").events {
-            assert_eq!(event.kv.expect("it has a key").mod_revision, next);
+        for event in watches.next().await.expect("next response").events {
+            assert_eq!(event.kv.expect("event has a key").mod_revision, next);
             next += 1;
         }
     }
-    cluster.process(0).check().expect("it runs");
+    cluster.process(0).check().expect("node is still running");
 }

@@ -19,7 +19,7 @@ const DATA: &str = "
 const REQUESTS: &str = include_str!("requests.txt");
 
 /// A caller, its request, and the response.
-type Answer = (&'static str, &'static str, Result<Value, String>);
+type Response = (&'static str, &'static str, Result<Value, String>);
 
 #[test]
 fn each_method_of_etcd_is_among_the_requests() {
@@ -39,8 +39,8 @@ async fn with_jwts_all_callers_get_the_answers_of_etcd() {
 }
 
 async fn compare(flags: &str) {
-    let etcd = answers(&etcd_tools().join("etcd"), flags).await;
-    let balsa = answers(&balsa(), flags).await;
+    let etcd = responses(&etcd_tools().join("etcd"), flags).await;
+    let balsa = responses(&balsa(), flags).await;
     let (mut wrong, mut known) = (Vec::new(), 0);
     for ((caller, line, etcd), (.., balsa)) in etcd.iter().zip(&balsa).filter(|(a, b)| a != b) {
         match balsa {
@@ -66,8 +66,8 @@ fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     }
 }
 
-async fn answers(program: &Path, flags: &str) -> Vec<Answer> {
-    let mut answers = Vec::new();
+async fn responses(program: &Path, flags: &str) -> Vec<Response> {
+    let mut responses = Vec::new();
     for name in
         ["before", "root", "ann", "nobody", "anonymous", "wrong token", "old password", "old roles"]
     {
@@ -92,27 +92,31 @@ async fn answers(program: &Path, flags: &str) -> Vec<Answer> {
             anonymous.login("root").await.run(change).await;
         }
         for line in lines(REQUESTS).filter(|line| !line.starts_with('#')) {
-            answers.push((name, line, caller.call(line).await.map(|answer| masked(line, answer))));
+            responses.push((
+                name,
+                line,
+                caller.call(line).await.map(|response| masked(line, response)),
+            ));
         }
     }
-    answers
+    responses
 }
 
 /// Masks the fields that vary between runs.
-fn masked(line: &str, mut answer: Value) -> Value {
+fn masked(line: &str, mut response: Value) -> Value {
     if ["Status", "Member", "Snapshot"].iter().any(|method| line.starts_with(method)) {
         return Value::Null;
     }
-    let message = match answer.get_mut("rangeResponse") {
+    let message = match response.get_mut("rangeResponse") {
         Some(inner) => inner,
-        None => &mut answer,
+        None => &mut response,
     };
     message["header"] = message["header"]["revision"].take();
     message["token"] = message["token"].is_string().into();
     if line.starts_with("LeaseTimeToLive") {
         message["TTL"].take();
     }
-    answer
+    response
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,11 +132,11 @@ async fn users_move_from_etcd_to_balsa_and_back() {
         RoleGet {role: app}
         Authenticate {name: certified, password: pw}";
     let ask = async |root: Caller| {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for line in lines(questions) {
-            answers.push(root.call(line).await.map(|answer| masked(line, answer)));
+            responses.push(root.call(line).await.map(|response| masked(line, response)));
         }
-        answers
+        responses
     };
     for (program, restore, user, starts) in [
         (balsa(), "balsa restore", "first", 2),
@@ -148,7 +152,7 @@ async fn users_move_from_etcd_to_balsa_and_back() {
         backups::succeed(cluster.directory(), &script);
         backups::stop(&mut cluster);
         backups::use_dirs(&mut cluster, &program, user);
-        cluster.start().expect("it starts");
+        cluster.start().expect("start process");
         cluster.wait_for_log_lines(0, &["serving client traffic"], starts).await;
         let anonymous = Caller::at(&cluster, 0).await;
         anonymous.is_rejected("Range {key: app/1}", "user name is empty").await;

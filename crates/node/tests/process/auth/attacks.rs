@@ -21,7 +21,7 @@ const INVALID: &str = "invalid auth token";
 /// Runs a command in a directory. Returns all its output.
 fn shell(directory: &Path, command: &str) -> String {
     let output = Command::new("sh").args(["-c", command]).current_dir(directory).output();
-    let output = output.expect("there is a shell");
+    let output = output.expect("run the shell");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
@@ -49,7 +49,7 @@ async fn no_request_reaches_beyond_the_granted_keys() {
     let anonymous = start_with_users(&mut cluster).await;
     let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
     root.run("LeaseGrant {ID: 1, TTL: 900}\nPut {key: secret, value: v, lease: 1}").await;
-    let before = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
+    let before = root.call("Status {}").await.expect("call succeeds")["raftIndex"].take();
     let attacks = "
         Range {key: app/z, range_end: t}
         RangeStream {key: r, range_end: t}
@@ -65,10 +65,12 @@ async fn no_request_reaches_beyond_the_granted_keys() {
         Unlock {key: secret}
         UserGrantRole {user: ann, role: root}";
     ann.is_rejected(attacks, DENIED).await;
-    let after = root.call("Status {}").await.expect("it answers")["raftIndex"].take();
+    let after = root.call("Status {}").await.expect("call succeeds")["raftIndex"].take();
     // The clock for long leases may have ticked once.
-    let index = |index: Value| index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("one");
-    assert!(index(after) <= index(before) + 1, "rejected writes are not in the log");
+    let index = |index: Value| {
+        index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("index is a number")
+    };
+    assert!(index(after) <= index(before) + 1, "rejected writes reached the log");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,9 +98,12 @@ async fn a_watch_does_not_outlive_its_permission() {
     cluster.start_all().await;
     let watch = async |caller: &Caller, key: &str| {
         let opened = caller.open(&format!("Watch {{create_request: {{key: {key}}}}}")).await;
-        let mut answers = opened.expect("it opens");
-        assert_eq!(next(&mut answers).await.expect("it is created")["canceled"], Value::Null);
-        answers
+        let mut responses = opened.expect("open watch");
+        assert_eq!(
+            next(&mut responses).await.expect("watch creation response")["canceled"],
+            Value::Null
+        );
+        responses
     };
     let anonymous = Caller::at(&cluster, 0).await;
     let mut early = watch(&anonymous, "r").await;
@@ -108,14 +113,14 @@ async fn a_watch_does_not_outlive_its_permission() {
     let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
     let (mut lost, mut kept) = (watch(&ann, "r").await, watch(&ann, "app/k").await);
     root.run("Put {key: r/1}").await;
-    let mut observed = ann.open("Observe {name: r}").await.expect("it opens");
-    next(&mut observed).await.expect("there is a leader");
+    let mut observed = ann.open("Observe {name: r}").await.expect("open stream");
+    next(&mut observed).await.expect("next response");
     root.run("RoleRevokePermission {role: app, key: r, range_end: s}").await;
     root.run("Put {key: r}\nPut {key: r/1}\nPut {key: app/k}").await;
     let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-    assert_eq!(next(&mut lost).await.expect("it answers")["cancelReason"], reason);
+    assert_eq!(next(&mut lost).await.expect("next response")["cancelReason"], reason);
     assert!(next(&mut observed).await.unwrap_err().ends_with(DENIED));
-    assert!(next(&mut kept).await.expect("it continues")["events"].is_array());
+    assert!(next(&mut kept).await.expect("watch stays open")["events"].is_array());
 
     root.run("UserChangePassword {name: ann, password: new}").await;
     assert!(next(&mut kept).await.unwrap_err().starts_with("Unavailable"));
@@ -134,20 +139,21 @@ async fn a_call_that_holds_its_message_back_is_checked_again() {
         "v3/maintenance/hashkv",
         "v3/auth/user/list",
     ] {
-        let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
+        let mut socket =
+            TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");
         let headers = "Host: a\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 2";
         let head = format!("POST /{path} HTTP/1.1\r\n{headers}\r\n\r\n");
-        socket.write_all(head.as_bytes()).await.expect("it is open");
+        socket.write_all(head.as_bytes()).await.expect("write to socket");
         // The node asks for the body once it has admitted the call.
-        socket.read_u8().await.expect("it answers");
+        socket.read_u8().await.expect("read response");
         sockets.push((path, socket));
     }
     Caller::at(&cluster, 0).await.run(USERS).await;
     for (path, mut socket) in sockets {
-        socket.write_all(b"{}").await.expect("it is open");
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.expect("it answers");
-        assert!(answer.contains("user name is empty"), "{path}: {answer}");
+        socket.write_all(b"{}").await.expect("write to socket");
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.expect("read file");
+        assert!(response.contains("user name is empty"), "{path}: {response}");
     }
 }
 
@@ -179,14 +185,14 @@ async fn a_restart_keeps_the_users_and_no_disk_has_a_token_or_a_password() {
     root.run("UserAdd {name: findable, password: unfindable}").await;
     root.run("Authenticate {name: findable, password: unfindable}").await;
     cluster.kill_node(0);
-    let token = root.token.expect("it has one");
+    let token = root.token.expect("user has a token");
     let files_with = |text: &str| {
         shell(cluster.directory(), &format!("grep -rlF --exclude='*ballast*' {text} ."))
     };
     assert_ne!(files_with("findable"), "");
     assert_eq!([files_with("unfindable"), files_with(&token[..32])], ["", ""]);
 
-    cluster.process(0).start().expect("it starts");
+    cluster.process(0).start().expect("start process");
     cluster.wait_for_log_lines(0, &["ready to serve client requests"], 2).await;
     let anonymous = Caller::at(&cluster, 0).await;
     anonymous.is_rejected(READ, "user name is empty").await;
@@ -202,8 +208,8 @@ async fn forged_jwts_are_rejected() {
     let sign = |algorithm, secret: &[u8], (name, value): (&str, Value)| {
         let mut claims = json!({ "username": "root", "revision": 10, "exp": now + 900 });
         claims[name] = value;
-        let key = EncodingKey::from_secret(secret).expect("it is long enough");
-        jsonwebtoken::encode(&Header::new(algorithm), &claims, &key).expect("it is signed")
+        let key = EncodingKey::from_secret(secret).expect("parse the signing key");
+        jsonwebtoken::encode(&Header::new(algorithm), &claims, &key).expect("sign the JWT")
     };
     let with = |name, value: Value| sign(Algorithm::HS256, SECRET, (name, value));
     let valid = with("iat", now.into());
@@ -238,7 +244,7 @@ async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
         ("EdDSA", "genpkey -algorithm ed25519", "pkey -pubout -in"),
         ("HS256", "rand -hex 8", ""),
     ] {
-        let keys = tempfile::tempdir().expect("a directory");
+        let keys = tempfile::tempdir().expect("create temp dir");
         let directory = keys.path().display();
         let mut flag = format!("--auth-token=jwt,sign-method={method},priv-key={directory}/key");
         println!("{}", shell(keys.path(), &format!("openssl {make_key} >key")));
@@ -265,7 +271,12 @@ async fn a_certificate_is_a_user_only_for_grpc_and_only_with_the_flag() {
     {
         let mut cluster = unstarted(&balsa(), 1, flags);
         cluster.use_mutual_tls().issue("ann", &[]);
-        let token = start_with_users(&mut cluster).await.login("ann").await.token.expect("one");
+        let token = start_with_users(&mut cluster)
+            .await
+            .login("ann")
+            .await
+            .token
+            .expect("user has a token");
         let url = format!("https://{}", cluster.tls_endpoint(0));
         let etcdctl = format!("{}/etcdctl --endpoints {url}", etcd_tools().display());
         let curl = format!(r#"curl -sS --noproxy '*' {url}/v3/kv/put -d '{{"key":"dw=="}}'"#);
@@ -294,11 +305,11 @@ async fn the_audit_log_says_who_did_what() {
     ann.is_rejected("Range {key: a, range_end: z}", DENIED).await;
     anonymous.is_rejected("Put {key: k}\nAuthenticate {name: root, password: hidden}", "").await;
     ann.is_rejected("Put {}", "key is not provided").await;
-    cluster.process(0).stop(STEP_TIMEOUT).expect("it stops");
-    let log = std::fs::read_to_string(cluster.directory().join("audit")).expect("it is written");
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop node");
+    let log = std::fs::read_to_string(cluster.directory().join("audit")).expect("read file");
     assert!(!log.contains("hidden"));
     let describe = |line| {
-        let line: Value = serde_json::from_str(line).expect("each line is JSON");
+        let line: Value = serde_json::from_str(line).expect("parse audit line as JSON");
         assert!(line["from"].as_str().is_some_and(|from| from.starts_with("127.")), "{line}");
         let fields = ["user", "method", "allowed", "keys", "detail"].map(|name| line.get(name));
         fields.into_iter().flatten().map(Value::to_string).collect::<Vec<_>>().join(" ")
@@ -325,17 +336,17 @@ async fn a_member_that_is_behind_passes_on_no_change_of_members() {
     cluster.kill_node(2);
     cluster.wait_other_leader(2).await;
     Caller::at(&cluster, 0).await.run(USERS).await;
-    (0..2).for_each(|node| cluster.process(node).pause().expect("it runs"));
-    cluster.process(2).start().expect("it starts");
+    (0..2).for_each(|node| cluster.process(node).pause().expect("pause node"));
+    cluster.process(2).start().expect("start process");
     let began = Instant::now();
     while cluster.status(2).await.is_err() {
-        assert!(began.elapsed() < STEP_TIMEOUT, "it does not start");
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not start");
     }
     let anonymous = Caller::at(&cluster, 2).await;
     let resume = async {
         // This follows the change on the same connection.
         anonymous.run("Status {}\nStatus {}").await;
-        (0..2).for_each(|node| cluster.process(node).resume().expect("it runs"));
+        (0..2).for_each(|node| cluster.process(node).resume().expect("resume node"));
     };
     tokio::join!(anonymous.is_rejected(&change, "user name is empty"), resume);
 }
@@ -350,7 +361,8 @@ async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
 
     let (mut sockets, mut watches) = (Vec::new(), Vec::new());
     for path in ["kv/put", "auth/authenticate"].repeat(80) {
-        let mut socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("it listens");
+        let mut socket =
+            TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");
         let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: 999999");
         // A write error means that the call was already rejected.
         let _ = socket.write_all(format!("{head}\r\n\r\n{{\"name\":\"{long}").as_bytes()).await;
@@ -378,15 +390,15 @@ async fn the_jwt_of_a_deleted_user_has_the_limits_of_anonymous_calls() {
 async fn few_anonymous_calls_wait_for_the_leader() {
     let mut cluster = unstarted(&balsa(), 3, "");
     let anonymous = start_with_users(&mut cluster).await;
-    (1..3).for_each(|node| cluster.process(node).pause().expect("it runs"));
+    (1..3).for_each(|node| cluster.process(node).pause().expect("pause node"));
     let call = |caller: Caller| async move { caller.call(READ).await };
     let mut calls: JoinSet<_> = std::iter::repeat_n(anonymous, 1100).map(call).collect();
     // The calls that are still waiting time out.
     loop {
-        let answer = calls.join_next().await.expect("some do not wait").expect("no panic");
-        if answer.is_err_and(|error| error.contains("user name is empty")) {
+        let response = calls.join_next().await.expect("a call is pending").expect("task panicked");
+        if response.is_err_and(|error| error.contains("user name is empty")) {
             break;
         }
     }
-    (1..3).for_each(|node| cluster.process(node).resume().expect("it runs"));
+    (1..3).for_each(|node| cluster.process(node).resume().expect("resume node"));
 }

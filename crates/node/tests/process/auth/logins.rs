@@ -20,7 +20,7 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
     let began = Instant::now();
     let mut guesses = flood(&anonymous, "Authenticate {name: root, password: guess}");
     for _ in 0..9 {
-        assert!(!guesses.join_next().await.expect("there are more").expect("no panic"));
+        assert!(!guesses.join_next().await.expect("a guess is pending").expect("task panicked"));
     }
     assert!(began.elapsed() >= Duration::from_millis(100 + 200 + 400 + 800));
     // The remaining guesses would take minutes. Another user must not queue behind them.
@@ -54,7 +54,7 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
             while !logins.is_finished() {
                 beside.push(measure().await);
             }
-            assert_eq!(logins.await.expect("no panic"), [true; 100]);
+            assert_eq!(logins.await.expect("task panicked"), [true; 100]);
         }
         let [alone, beside] = [alone, beside].map(|mut times| {
             times.sort_unstable();

@@ -38,7 +38,8 @@ const USERS: &str = "
 
 /// All methods of the client API.
 static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("they are valid");
+    let pool =
+        DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("decode the file descriptors");
     let services = pool.services().filter(|service| service.package_name() != "balsa.raft.v1");
     services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
 });
@@ -50,7 +51,7 @@ const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 /// A cluster with cheap logins. In the flags, `@` stands for the cluster's directory.
 fn unstarted(program: &Path, nodes: usize, flags: &str) -> TestCluster {
     let mut cluster = TestCluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
-    std::fs::write(cluster.directory().join("secret"), SECRET).expect("the directory is writable");
+    std::fs::write(cluster.directory().join("secret"), SECRET).expect("write file");
     (0..nodes).for_each(|node| cluster.add_flags(node, flags));
     cluster
 }
@@ -84,8 +85,8 @@ impl Caller {
     }
 
     async fn login(&self, user: &str) -> Caller {
-        let answer = self.call(&format!("Authenticate {{name: {user}, password: pw}}")).await;
-        self.with_token(answer.expect("the password is right")["token"].as_str().expect("text"))
+        let response = self.call(&format!("Authenticate {{name: {user}, password: pw}}")).await;
+        self.with_token(response.expect("log in")["token"].as_str().expect("token is a string"))
     }
 
     /// Sends a request for each line. All must succeed.
@@ -98,8 +99,11 @@ impl Caller {
     /// Sends a request for each line. All must be rejected with the reason `why`.
     async fn is_rejected(&self, script: &str, why: &str) {
         for line in lines(script) {
-            let answer = self.call(line).await;
-            assert!(answer.as_ref().is_err_and(|error| error.contains(why)), "{line}: {answer:?}");
+            let response = self.call(line).await;
+            assert!(
+                response.as_ref().is_err_and(|error| error.contains(why)),
+                "{line}: {response:?}"
+            );
         }
     }
 
@@ -109,27 +113,32 @@ impl Caller {
     }
 
     async fn open(&self, line: &str) -> Result<Streaming<Value>, String> {
-        let (name, fields) = line.split_once(' ').expect("a method and its fields");
-        let method = METHODS.iter().find(|method| method.name() == name).expect("a known method");
-        let mut fields = serde_yaml_ng::from_str(fields).expect("the fields are YAML");
+        let (name, fields) = line.split_once(' ').expect("line is `Method {fields}`");
+        let method =
+            METHODS.iter().find(|method| method.name() == name).expect("look up the method");
+        let mut fields = serde_yaml_ng::from_str(fields).expect("parse fields as YAML");
         encode_bytes(&mut fields, &method.input());
         let message = DynamicMessage::deserialize(method.input(), fields).expect(line);
         let stays_open = stream::pending().take(usize::from(method.is_client_streaming()));
         let mut request = Request::new(stream::iter([message]).chain(stays_open));
         if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().expect("it is ASCII"));
+            request.metadata_mut().insert("token", token.parse().expect("parse metadata value"));
         }
         let path = format!("/{}/{name}", method.parent_service().full_name());
         let mut client = Grpc::new(self.channel.clone());
         client.ready().await.map_err(|error| error.to_string())?;
-        let call = client.streaming(request, path.parse().expect("a path"), Json(method.output()));
+        let call = client.streaming(
+            request,
+            path.parse().expect("parse method path"),
+            Json(method.output()),
+        );
         Ok(timeout(STEP_TIMEOUT, call).await.expect(line).map_err(describe)?.into_inner())
     }
 }
 
-async fn next(answers: &mut Streaming<Value>) -> Result<Value, String> {
-    let answer = timeout(STEP_TIMEOUT, answers.message()).await.expect("it is answered");
-    answer.map_err(describe)?.ok_or_else(|| "the stream has ended".to_owned())
+async fn next(responses: &mut Streaming<Value>) -> Result<Value, String> {
+    let response = timeout(STEP_TIMEOUT, responses.message()).await.expect("response timed out");
+    response.map_err(describe)?.ok_or_else(|| "the stream has ended".to_owned())
 }
 
 fn describe(status: Status) -> String {
@@ -141,7 +150,7 @@ fn encode_bytes(value: &mut Value, message: &MessageDescriptor) {
     if let Value::Array(items) = value {
         return items.iter_mut().for_each(|item| encode_bytes(item, message));
     }
-    for (name, value) in value.as_object_mut().expect("a message") {
+    for (name, value) in value.as_object_mut().expect("message is an object") {
         match message.get_field_by_name(name).expect(name).kind() {
             prost_reflect::Kind::Message(inner) => encode_bytes(value, &inner),
             prost_reflect::Kind::Bytes => {
@@ -185,7 +194,7 @@ impl Decoder for Json {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Value>, Status> {
-        let message = DynamicMessage::decode(self.0.clone(), bytes).expect("the answer is valid");
-        Ok(Some(serde_json::to_value(message).expect("each message has a form in JSON")))
+        let message = DynamicMessage::decode(self.0.clone(), bytes).expect("decode the response");
+        Ok(Some(serde_json::to_value(message).expect("convert message to JSON")))
     }
 }

@@ -62,12 +62,12 @@ async fn clocks_that_jump_often_change_nothing() {
 /// election must be as fast as with correct clocks.
 async fn change_clocks(jumps: &[[i64; 3]]) {
     let _alone = run_alone();
-    let directory = TempDir::with_prefix("balsa-clocks-").expect("a temporary directory");
+    let directory = TempDir::with_prefix("balsa-clocks-").expect("create temp dir");
     let preload = library("tests/process/clocks/clocks.c").into_os_string();
     let mut cluster = TestCluster::unstarted(3, &[], &[("LD_PRELOAD", preload)]);
     for node in 0..3 {
         let own = directory.path().join(node.to_string());
-        fs::create_dir(&own).expect("a directory can be made");
+        fs::create_dir(&own).expect("create directory");
         cluster.process(node).spec_mut().env.push(("CLOCK_SHIFT".into(), own.into()));
     }
     cluster.start_all().await;
@@ -98,12 +98,12 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
         load.wait_for_more_writes(1_000).await;
         watch.wait_for_events(1_000).await;
         for (node, _) in clocks.filter(|(_, seconds)| **seconds != 0) {
-            let pid = cluster.process(node).pid().expect("it runs").to_string();
+            let pid = cluster.process(node).pid().expect("node is running").to_string();
             let seen = directory.path().join(node.to_string()).join(pid);
             let has_read = async |_: &_| Ok::<_, Status>(seen.exists().then_some(()));
             let read =
                 cluster.until("a node has read the wrong clock", STEP_TIMEOUT, has_read).await;
-            read.expect("it has");
+            read.expect("read succeeds");
         }
         while count_keys(&endpoints[0], &key).await > 0 {
             assert!(Instant::now() < latest, "a lease should have expired at {errors:?}");
@@ -114,7 +114,7 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
         assert_eq!(cluster.term().await, term, "there was an election at {errors:?}");
     }
     let gap = load.longest_gap(began);
-    assert_eq!(load.failed(), 0, "all writes are done");
+    assert_eq!(load.failed(), 0, "writes failed");
     assert!(gap < LONGEST_GAP, "no write was acknowledged for {gap:?}");
 
     let began = Instant::now();
@@ -135,6 +135,6 @@ async fn change_clocks(jumps: &[[i64; 3]]) {
 fn set_clock(directory: &Path, seconds: i64) {
     // Write and rename, so that the node never reads a partial file.
     let unfinished = directory.join("unfinished");
-    fs::write(&unfinished, seconds.to_string()).expect("a file can be written");
-    fs::rename(&unfinished, directory.join("seconds")).expect("a file can be renamed");
+    fs::write(&unfinished, seconds.to_string()).expect("write file");
+    fs::rename(&unfinished, directory.join("seconds")).expect("rename file");
 }

@@ -28,7 +28,7 @@ const REJECTED_FOR: Duration = Duration::from_secs(2);
 const FILL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A client's backoff after a rejection.
-const PAUSE: Duration = Duration::from_millis(20);
+const BACKOFF: Duration = Duration::from_millis(20);
 
 const SEED: u64 = 31;
 
@@ -56,13 +56,13 @@ async fn fill_and_delete(fills: u64) {
         let (written, min_free) = fill_up(&cluster, &disks, SEED + fill).await;
         println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", began.elapsed());
         for node in 0..3 {
-            cluster.process(node).check().expect("no member ends");
+            cluster.process(node).check().expect("member is still running");
         }
         let leader = cluster.wait_leader().await;
         delete_and_compact(&mut cluster.connection(leader)).await;
         for node in 0..3 {
             until_put_error_is(&cluster, node, None).await;
-            cluster.process(node).check().expect("no member ends");
+            cluster.process(node).check().expect("member is still running");
         }
         println!("fill {fill}: over after {:?}", began.elapsed());
     }
@@ -83,14 +83,15 @@ async fn fill_up(cluster: &TestCluster, disks: &[SmallDisk], seed: u64) -> (u64,
     let mut rejected_since = None;
     let mut probe = cluster.connection(0);
     while rejected_since.is_none_or(|since: Instant| since.elapsed() < REJECTED_FOR) {
-        assert!(began.elapsed() < FILL_TIMEOUT, "the disks do not fill up");
-        min_free = disks.iter().map(SmallDisk::free).min().expect("there are disks").min(min_free);
+        assert!(began.elapsed() < FILL_TIMEOUT, "the disks did not fill up");
+        min_free =
+            disks.iter().map(SmallDisk::free).min().expect("at least one disk").min(min_free);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
         rejected_since = match probe.put(put, CALL_TIMEOUT).await {
             Err(status) if status.message() == NO_SPACE => rejected_since.or(Some(Instant::now())),
             _ => None,
         };
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BACKOFF).await;
     }
     is_full.store(true, Ordering::Relaxed);
     let written = clients.join_all().await.into_iter().sum();
@@ -106,7 +107,7 @@ async fn write(mut connection: Connection, mut random: Random, is_full: Arc<Atom
         let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
         match connection.put(put, CALL_TIMEOUT).await {
             Ok(_) => written += 1,
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(BACKOFF).await,
         }
     }
     written
@@ -118,7 +119,8 @@ async fn delete_and_compact(connection: &mut Connection) {
         range_end: "fill0".into(),
         ..DeleteRangeRequest::default()
     };
-    let deleted = connection.delete_range(delete, FILL_TIMEOUT).await.expect("deletions go on");
-    let revision = deleted.header.expect("a header").revision;
-    connection.compact(revision, FILL_TIMEOUT).await.expect("compactions go on");
+    let deleted =
+        connection.delete_range(delete, FILL_TIMEOUT).await.expect("delete on a full disk");
+    let revision = deleted.header.expect("response header").revision;
+    connection.compact(revision, FILL_TIMEOUT).await.expect("compact on a full disk");
 }

@@ -42,7 +42,8 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
     let mut record = load.stop().await;
     let leader = cluster.wait_leader().await;
     let full = cluster.others(leader)[0];
-    let id = cluster.status(full).await.expect("it answers").header.expect("a header").member_id;
+    let id =
+        cluster.status(full).await.expect("get status").header.expect("response header").member_id;
 
     disks[full].fill_leaving(LITTLE_SPACE);
     for node in 0..3 {
@@ -51,15 +52,18 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
         until_alarms_are(&cluster, node, &[(id, NOSPACE_ALARM)]).await;
         let mut connection = cluster.connection(node);
         let read = RangeRequest { key: "load/".into(), ..RangeRequest::default() };
-        connection.range(read, CALL_TIMEOUT).await.expect("reads go on");
+        connection.range(read, CALL_TIMEOUT).await.expect("read on a full disk");
         let delete = DeleteRangeRequest { key: "none".into(), ..DeleteRangeRequest::default() };
-        connection.delete_range(delete, CALL_TIMEOUT).await.expect("deletions go on");
+        connection.delete_range(delete, CALL_TIMEOUT).await.expect("delete on a full disk");
         let endpoint = cluster.endpoints().swap_remove(node);
         let health = http_get(&endpoint, "/health", CALL_TIMEOUT).await;
-        assert!(!matches!(health, Ok(page) if page.contains("\"true\"")), "it is not healthy");
+        assert!(
+            !matches!(health, Ok(page) if page.contains("\"true\"")),
+            "the node reports that it is healthy"
+        );
     }
     assert_eq!(cluster.metric(full, "etcd_debugging_server_alarms").await, 1.0);
-    assert!(disks[full].has("ballast"), "it keeps its ballast file");
+    assert!(disks[full].has("ballast"), "the node deleted its ballast file");
 
     disks[full].remove_filler();
     for node in 0..3 {
@@ -87,7 +91,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     let began = Instant::now();
     disks[full].fill_leaving(0);
     while disks[full].has("ballast") {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the node does not delete its ballast file");
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not delete its ballast file");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // Fill the space freed by the ballast, too. Deletions are still accepted and grow the log.
@@ -97,17 +101,20 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
             key: vec![b'n'; 256 << 10].into(),
             ..DeleteRangeRequest::default()
         };
-        connection.delete_range(delete, CALL_TIMEOUT).await.expect("two of three are a majority");
-        assert!(began.elapsed() < STEP_TIMEOUT, "a full disk does not end the node");
+        connection
+            .delete_range(delete, CALL_TIMEOUT)
+            .await
+            .expect("delete with two of three nodes");
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not exit on a full disk");
     }
-    let status = cluster.process(full).wait(STEP_TIMEOUT).expect("it ends");
+    let status = cluster.process(full).wait(STEP_TIMEOUT).expect("process exits");
     let log = cluster.process(full).log_end();
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("No space left on device"), "{log}");
 
     // The stopped node's alarm stays active until an operator disarms it.
-    for alarm in connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed") {
-        connection.disarm(alarm, CALL_TIMEOUT).await.expect("it is deactivated");
+    for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
+        connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
     }
     let two: Vec<String> = cluster
         .others(full)
@@ -129,15 +136,15 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
 /// A node must exit when fsync fails, without acknowledging the writes that waited for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_ends_the_node() {
-    let failing = TempDir::with_prefix("balsa-failing-").expect("a temporary directory");
+    let failing = TempDir::with_prefix("balsa-failing-").expect("create temp dir");
     let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
     let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
     let load = Load::start("failing", &cluster.endpoints(), 8);
     load.wait_for_writes(1_000).await;
     let leader = cluster.wait_leader().await;
-    let pid = cluster.process(leader).pid().expect("it runs").to_string();
-    std::fs::write(failing.path().join(pid), "").expect("a file can be made");
-    let status = cluster.process(leader).wait(STEP_TIMEOUT).expect("it ends");
+    let pid = cluster.process(leader).pid().expect("node is running").to_string();
+    std::fs::write(failing.path().join(pid), "").expect("create file");
+    let status = cluster.process(leader).wait(STEP_TIMEOUT).expect("process exits");
     let log = cluster.process(leader).log_end();
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("sync") && log.contains("Input/output error"), "{log}");
@@ -161,8 +168,7 @@ async fn on_small_disks() -> (TestCluster, Vec<SmallDisk>) {
 async fn until_alarms_are(cluster: &TestCluster, node: usize, wanted: &[(u64, i32)]) {
     let began = Instant::now();
     loop {
-        let alarms =
-            cluster.connection(node).alarms(CALL_TIMEOUT).await.expect("alarms are listed");
+        let alarms = cluster.connection(node).alarms(CALL_TIMEOUT).await.expect("list alarms");
         if alarms == wanted {
             return;
         }

@@ -42,8 +42,8 @@ async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
-    let alarms = connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed");
-    assert_eq!(alarms, [], "they are deactivated automatically");
+    let alarms = connection.alarms(CALL_TIMEOUT).await.expect("list alarms");
+    assert_eq!(alarms, [], "alarms were not disarmed automatically");
 }
 
 /// etcd operators compact, defragment and then disarm the alarm. The next put must succeed
@@ -56,9 +56,9 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
         let mut connection = cluster.connection(0);
         assert_eq!(fill_with(&mut connection, (quota / 32) as usize).await, NO_SPACE);
         delete_and_compact(&mut connection).await;
-        connection.defragment(RECLAIM_TIMEOUT).await.expect("space is freed");
-        for alarm in connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed") {
-            connection.disarm(alarm, CALL_TIMEOUT).await.expect("it is cleared");
+        connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+        for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
+            connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
         }
         let put = PutRequest { key: "after".into(), ..PutRequest::default() };
         let put = connection.put(put, CALL_TIMEOUT).await;
@@ -81,14 +81,14 @@ async fn the_status_shows_how_much_space_is_in_use() {
         let prefix = if number % 4 == 0 { "kept" } else { "fill" };
         put_value(&mut connection, format!("{prefix}/{number:08}"), VALUE_BYTES, &mut random)
             .await
-            .expect("there is room");
+            .expect("put within the quota");
     }
-    let full = connection.status(CALL_TIMEOUT).await.expect("it answers");
+    let full = connection.status(CALL_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
     delete_and_compact(&mut connection).await;
-    let before = connection.status(CALL_TIMEOUT).await.expect("it answers");
-    connection.defragment(RECLAIM_TIMEOUT).await.expect("space is freed");
-    let after = connection.status(CALL_TIMEOUT).await.expect("it answers");
+    let before = connection.status(CALL_TIMEOUT).await.expect("get status");
+    connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+    let after = connection.status(CALL_TIMEOUT).await.expect("get status");
     println!(
         "{} of {} bytes in use, then {}",
         before.db_size_in_use, before.db_size, after.db_size
@@ -116,13 +116,13 @@ async fn a_defragmentation_never_uses_more_space_than_before() {
     }
     for _ in 0..2 {
         let before = disk.free();
-        connection.defragment(RECLAIM_TIMEOUT).await.expect("space is freed");
+        connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
         println!("{before} bytes free before, {} after", disk.free());
         // RocksDB may still be running a background compaction.
         let began = Instant::now();
         while disk.free() + (1 << 20) < before {
             let after = disk.free();
-            assert!(began.elapsed() < RECLAIM_TIMEOUT, "{before} bytes were free, {after} are");
+            assert!(began.elapsed() < RECLAIM_TIMEOUT, "{before} bytes free before, {after} now");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -137,19 +137,19 @@ async fn a_defragmentation_does_not_disturb_writes() {
     fill(&mut connection).await;
     delete_and_compact(&mut connection).await;
     until_states_are_small(&cluster).await;
-    while !connection.alarms(CALL_TIMEOUT).await.expect("alarms are listed").is_empty() {
+    while !connection.alarms(CALL_TIMEOUT).await.expect("list alarms").is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let load = Load::start("beside", &cluster.endpoints(), 8);
     load.wait_for_writes(500).await;
     for node in 0..3 {
         let before = load.acknowledged();
-        cluster.connection(node).defragment(RECLAIM_TIMEOUT).await.expect("it is done");
+        cluster.connection(node).defragment(RECLAIM_TIMEOUT).await.expect("defragment");
         load.wait_for_more_writes(500).await;
         println!("{} writes during the defragmentation", load.acknowledged() - before);
         assert!(cluster.metric(node, STATE_SIZE_METRIC).await < QUOTA as f64 / 2.0);
     }
-    assert_eq!(load.failed(), 0, "no write failed");
+    assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -171,7 +171,11 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     let began = Instant::now();
     // The tail of the log is retained, so not all space is freed.
     while disk.free() < before - SMALL_QUOTA / 2 * 3 {
-        assert!(began.elapsed() < RECLAIM_TIMEOUT, "of {before} bytes {} are free", disk.free());
+        assert!(
+            began.elapsed() < RECLAIM_TIMEOUT,
+            "{before} bytes free before, {} now",
+            disk.free()
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     until_put_error_is(&cluster, 0, None).await;
@@ -184,7 +188,7 @@ async fn until_states_are_small(cluster: &TestCluster) {
         while cluster.metric(node, STATE_SIZE_METRIC).await > QUOTA as f64 / 2.0 {
             assert!(
                 began.elapsed() < RECLAIM_TIMEOUT,
-                "node {node} does not free the deleted values"
+                "node {node} did not free the deleted values"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -223,9 +227,9 @@ async fn put_value(
 async fn delete_and_compact(connection: &mut Connection) {
     let (key, range_end) = ("fill/".into(), "fill0".into());
     let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
-    connection.delete_range(delete, CALL_TIMEOUT).await.expect("deletions go on");
+    connection.delete_range(delete, CALL_TIMEOUT).await.expect("delete on a full disk");
     let read = RangeRequest { key: "fill/".into(), ..RangeRequest::default() };
-    let read = connection.range(read, CALL_TIMEOUT).await.expect("reads go on");
-    let revision = read.header.expect("a header").revision;
-    connection.compact(revision, CALL_TIMEOUT).await.expect("compactions go on");
+    let read = connection.range(read, CALL_TIMEOUT).await.expect("read on a full disk");
+    let revision = read.header.expect("response header").revision;
+    connection.compact(revision, CALL_TIMEOUT).await.expect("compact on a full disk");
 }

@@ -19,7 +19,7 @@ use crate::harness::{POLL_INTERVAL, STEP_TIMEOUT, TestCluster, namespaces};
 const DISK_BYTES: u64 = 128 << 20;
 
 /// The chunk size for writing the filler, a file that only takes up space.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// A small file system with the data directory of one node.
 pub struct SmallDisk {
@@ -41,7 +41,7 @@ impl SmallDisk {
     /// Like [`new`](SmallDisk::new), with a custom size.
     pub fn with_size(cluster: &mut TestCluster, node: usize, bytes: u64) -> SmallDisk {
         let directory = cluster.directory().join(format!("n{}", node + 1));
-        fs::create_dir_all(&directory).expect("a directory can be made");
+        fs::create_dir_all(&directory).expect("create directory");
         let mount = format!(
             "mount -t tmpfs -o size={bytes},mode=700 tmpfs '{}' && echo mounted && exec sleep infinity",
             directory.display()
@@ -53,14 +53,14 @@ impl SmallDisk {
             env: Vec::new(),
             log: cluster.directory().join(format!("disk{}.log", node + 1)),
         });
-        helper.start().expect("unshare is there, of util-linux");
+        helper.start().expect("start unshare, which is part of util-linux");
         let began = Instant::now();
         while !helper.log_end().contains("mounted") {
             helper.check().expect("mount a tmpfs");
             assert!(began.elapsed() < STEP_TIMEOUT, "nothing was mounted: {}", helper.log_end());
             std::thread::sleep(POLL_INTERVAL);
         }
-        let pid = helper.pid().expect("the helper runs");
+        let pid = helper.pid().expect("helper is running");
         let spec = cluster.process(node).spec_mut();
         let mut args = namespaces::enter_mounts_of(pid);
         args.push(spec.program.as_os_str().to_owned());
@@ -68,24 +68,23 @@ impl SmallDisk {
         spec.args = args;
         spec.program = "nsenter".into();
         let root = Path::new("/proc").join(pid.to_string()).join("root");
-        let directory =
-            root.join(directory.strip_prefix("/").expect("the directory's path is absolute"));
+        let directory = root.join(directory.strip_prefix("/").expect("path is absolute"));
         SmallDisk { helper, directory }
     }
 
     /// The free space in bytes.
     pub fn free(&self) -> u64 {
-        DiskSpace::at(&self.directory).expect("the disk is there").free_bytes
+        DiskSpace::at(&self.directory).expect("read free space").free_bytes
     }
 
     /// Writes the file `filler` until only `free` bytes are left.
     pub fn fill_leaving(&self, free: u64) {
         let mut file = self.open_filler();
-        let piece = vec![1; PIECE_BYTES];
+        let chunk = vec![1; CHUNK_BYTES];
         while let Some(length) = self.free().checked_sub(free).filter(|length| *length > 0) {
             let length =
-                usize::try_from(length).map_or(PIECE_BYTES, |length| length.min(PIECE_BYTES));
-            match file.write(&piece[..length]) {
+                usize::try_from(length).map_or(CHUNK_BYTES, |length| length.min(CHUNK_BYTES));
+            match file.write(&chunk[..length]) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => return,
                 Err(error) => panic!("the disk cannot be filled: {error}"),
@@ -95,7 +94,7 @@ impl SmallDisk {
 
     /// Removes the file `filler`.
     pub fn remove_filler(&self) {
-        fs::remove_file(self.path("filler")).expect("the filler is there");
+        fs::remove_file(self.path("filler")).expect("remove filler");
     }
 
     /// Whether a file exists.
@@ -105,7 +104,7 @@ impl SmallDisk {
 
     fn open_filler(&self) -> File {
         let options = OpenOptions::new().append(true).create(true).open(self.path("filler"));
-        options.expect("a file can be made")
+        options.expect("create file")
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -34,30 +34,30 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     let (mut cluster, disk) = cluster_with_stopped_member().await;
     purge_logs(&cluster).await;
     disk.fill_leaving(FREE_BYTES);
-    cluster.process(2).start().expect("it starts");
+    cluster.process(2).start().expect("start process");
     let reported = cluster.until("it says that it has no room", STEP_TIMEOUT, async |cluster| {
         let status = cluster.status(2).await?;
         Ok(status.errors.iter().any(|error| error.contains(REPORTED)).then_some(()))
     });
-    reported.await.expect("it needs a snapshot");
+    reported.await.expect("node needs a snapshot");
     until_put_error_is(&cluster, 0, None).await;
 
     let log = cluster.directory().join("n3.log");
     let tries = || {
-        let log = fs::read_to_string(&log).expect("it writes a log");
+        let log = fs::read_to_string(&log).expect("read node log");
         log.lines().filter(|line| line.contains(REJECTED)).count()
     };
-    assert!(tries() > 0, "its log says what to do");
+    assert!(tries() > 0, "the node logged no rejected snapshot");
     let began = Instant::now();
     while began.elapsed() < OBSERVED_FOR {
         // The member frees some space, which would be enough for the snapshot. Fill it again.
         disk.fill_leaving(FREE_BYTES);
         let put = PutRequest { key: "beside".into(), ..PutRequest::default() };
-        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("the others go on");
+        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put on another node");
     }
     let tries = tries();
     println!("{tries} tries");
-    assert!(tries <= MAX_TRIES, "it tried {tries} times");
+    assert!(tries <= MAX_TRIES, "too many attempts: {tries}");
 
     disk.remove_filler();
     until_caught_up(&mut cluster).await;
@@ -74,16 +74,16 @@ async fn a_member_with_a_nearly_full_disk_installs_a_small_snapshot() {
         ..DeleteRangeRequest::default()
     };
     let mut connection = cluster.connection(0);
-    let deleted = connection.delete_range(delete, STEP_TIMEOUT).await.expect("there is room");
-    let revision = deleted.header.expect("a header").revision;
-    connection.compact(revision, STEP_TIMEOUT).await.expect("it is compacted");
+    let deleted = connection.delete_range(delete, STEP_TIMEOUT).await.expect("delete range");
+    let revision = deleted.header.expect("response header").revision;
+    connection.compact(revision, STEP_TIMEOUT).await.expect("compact");
     purge_logs(&cluster).await;
     disk.fill_leaving(FREE_BYTES);
     until_caught_up(&mut cluster).await;
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
-    assert!(disk.free() > WRITTEN_BYTES as u64, "the space of the deleted data is free");
+    assert!(disk.free() > WRITTEN_BYTES as u64, "deleted data was not reclaimed");
 }
 
 /// Three members with some data. The last one has a small disk, is stopped, and misses so many
@@ -102,22 +102,23 @@ async fn cluster_with_stopped_member() -> (TestCluster, SmallDisk) {
 /// Purges the logs of the first two members up to their newest snapshots.
 async fn purge_logs(cluster: &TestCluster) {
     for node in 0..2 {
-        cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("there is room");
+        cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("defragment");
     }
 }
 
 /// Starts the last member, if it is stopped, and waits until it has caught up.
 async fn until_caught_up(cluster: &mut TestCluster) {
     if !cluster.process(2).is_started() {
-        cluster.process(2).start().expect("it starts");
+        cluster.process(2).start().expect("start process");
     }
-    let revision = cluster.status(0).await.expect("it answers").header.expect("a header").revision;
+    let revision =
+        cluster.status(0).await.expect("get status").header.expect("response header").revision;
     let caught_up = cluster.until("it has everything", STEP_TIMEOUT, async |cluster| {
         let status = cluster.status(2).await?;
         let has_it = status.header.is_some_and(|header| header.revision >= revision);
         Ok(has_it.then_some(()))
     });
-    caught_up.await.expect("it catches up");
+    caught_up.await.expect("node catches up");
 }
 
 /// Overwrites the same keys with new values on each call.
@@ -129,6 +130,6 @@ async fn write(cluster: &TestCluster, seed: u64) {
             (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
         let key = format!("key/{number:08}").into();
         let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("there is room");
+        connection.put(put, CALL_TIMEOUT).await.expect("put");
     }
 }

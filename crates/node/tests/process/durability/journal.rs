@@ -83,7 +83,7 @@ fn read(
 ) {
     for record in journal.chunks_exact(FIELDS * 8) {
         let number = |at: usize| {
-            let bytes = record[at * 8..at * 8 + 8].try_into().expect("eight bytes");
+            let bytes = record[at * 8..at * 8 + 8].try_into().expect("field has 8 bytes");
             u64::from_ne_bytes(bytes)
         };
         let id = (number(1), number(2));
@@ -107,7 +107,8 @@ impl History {
     /// Completes a sync: all ranges written before it began are durable and removed from
     /// `unsynced`. The counts of other unfinished syncs are reduced accordingly.
     fn complete_sync(&mut self, number: u64) {
-        let (size, covered) = self.begun.remove(&number).expect("a sync begins before it ends");
+        let (size, covered) =
+            self.begun.remove(&number).expect("completed sync has a start record");
         self.durable_size = self.durable_size.max(size);
         self.unsynced.drain(..covered);
         for (_, waiting) in self.begun.values_mut() {
@@ -158,7 +159,7 @@ mod tests {
     fn history(records: &[Vec<u8>]) -> History {
         let (mut histories, mut syncs) = (BTreeMap::new(), BTreeMap::new());
         read(&records.concat(), &mut histories, &mut syncs);
-        histories.remove(&(7, 8)).expect("the records' file")
+        histories.remove(&(7, 8)).expect("history of the file")
     }
 
     #[test]
@@ -181,12 +182,12 @@ mod tests {
 
     #[test]
     fn the_unsynced_end_is_cut_off_and_unsynced_ranges_are_zeroed() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("file");
-        fs::write(&path, b"abcdefgh").expect("a file");
+        fs::write(&path, b"abcdefgh").expect("write file");
         let history =
             History { unsynced: vec![2..4, 5..8], durable_size: 6, begun: BTreeMap::new() };
-        assert_eq!(remove_unsynced(&path, 8, &history).expect("taken"), 5);
-        assert_eq!(fs::read(&path).expect("a file"), b"ab\0\0e\0");
+        assert_eq!(remove_unsynced(&path, 8, &history).expect("remove unsynced data"), 5);
+        assert_eq!(fs::read(&path).expect("read file"), b"ab\0\0e\0");
     }
 }

@@ -31,25 +31,25 @@ const MEASURED_WRITES: usize = 21;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_takes_as_long_as_one_sync() {
     let times = time_writes(&[]).await;
-    assert!(times[0] >= SYNC_DELAY, "a write was acknowledged before the disk: {times:?}");
+    assert!(times[0] >= SYNC_DELAY, "a write was acknowledged before fsync: {times:?}");
     // Use the median, because other processes may delay some writes.
     let median = times[MEASURED_WRITES / 2];
-    assert!(median <= MAX_WRITE_TIME, "syncs follow one another: {times:?}");
+    assert!(median <= MAX_WRITE_TIME, "syncs ran sequentially: {times:?}");
 }
 
 /// Control for the test above: without syncs, writes must be faster.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_writes_are_faster() {
     let times = time_writes(&[("SYNC_DROP", "1".into())]).await;
-    assert!(times[0] < SYNC_DELAY, "writes wait for something else than syncs: {times:?}");
+    assert!(times[0] < SYNC_DELAY, "writes are slow even without syncs: {times:?}");
 }
 
 /// All nodes are killed while clients write, and lose all data that was not synced.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_loss() {
-    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary directory");
+    let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
     let (mut cluster, mut record, loss) = lose_power_under_load(journals.path(), &[]).await;
-    assert!(loss.syncs > 100, "the library recorded the syncs: {loss:?}");
+    assert!(loss.syncs > 100, "too few syncs were recorded: {loss:?}");
     cluster.start_all().await;
     let load = Load::start("after", &cluster.endpoints(), 8);
     load.wait_for_writes(500).await;
@@ -60,14 +60,14 @@ async fn acknowledged_writes_survive_a_power_loss() {
 /// Control for the test above: without syncs, the nodes must fail to start or lose writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_a_power_loss_is_noticed() {
-    let journals = TempDir::with_prefix("balsa-journals-").expect("a temporary directory");
+    let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
     let drop_syncs = [("SYNC_DROP", "1".into())];
     let (mut cluster, record, loss) = lose_power_under_load(journals.path(), &drop_syncs).await;
-    assert_eq!(loss.syncs, 0, "no sync was made");
-    assert!(loss.bytes > 0, "nothing was durable, so something is lost: {loss:?}");
+    assert_eq!(loss.syncs, 0, "a node synced with fsync disabled");
+    assert!(loss.bytes > 0, "no bytes were lost without syncs: {loss:?}");
     if cluster.try_start_all().await.is_ok() {
         let lost = cluster.differences(&record).await;
-        assert!(!lost.is_empty(), "all files were emptied, and yet nothing is lost: {loss:?}");
+        assert!(!lost.is_empty(), "all files were emptied, yet no write was lost: {loss:?}");
     }
 }
 
@@ -84,7 +84,7 @@ async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
         let key = format!("timed {number}").into();
         let began = Instant::now();
         let put = PutRequest { key, value: "value".into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("the leader writes");
+        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
         times.push(began.elapsed());
     }
     times.sort_unstable();
@@ -101,9 +101,9 @@ async fn lose_power_under_load(
     let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
     load.wait_for_writes(5_000).await;
-    cluster.kill().expect("all nodes can be killed");
+    cluster.kill().expect("kill all nodes");
     let record = load.stop().await;
-    let loss = lose_power(cluster.directory(), journals).expect("files can be cut");
+    let loss = lose_power(cluster.directory(), journals).expect("simulate power loss");
     (cluster, record, loss)
 }
 

@@ -129,13 +129,13 @@ fn applies_to(mask: &Mask, words: &[String]) -> bool {
 
 /// Masks the text after each occurrence of `mark`.
 fn mask_after(text: &str, mark: &str, until: &[char]) -> String {
-    let mut pieces = text.split(mark);
-    let mut masked = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let end = piece.find(until).or_else(|| piece.find('\n')).unwrap_or(piece.len());
+    let mut parts = text.split(mark);
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = part.find(until).or_else(|| part.find('\n')).unwrap_or(part.len());
         masked.push_str(mark);
         masked.push('_');
-        masked.push_str(&piece[end..]);
+        masked.push_str(&part[end..]);
     }
     masked
 }
@@ -201,6 +201,6 @@ mod tests {
             masked("endpoint hashkv -w table", table),
             "┌┬┐─\nE | HASH\n├┼┤─\na | _\n└┴┘─\n"
         );
-        assert_eq!(masked("get a -w table", table), table, "other tables are not changed");
+        assert_eq!(masked("get a -w table", table), table, "an unrelated table was masked");
     }
 }

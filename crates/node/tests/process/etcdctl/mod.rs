@@ -57,12 +57,12 @@ async fn etcdctl_prints_the_same_with_balsa_as_with_etcd() {
 async fn run_all(program: &Path, endpoint: &str, invocations: &[Invocation]) -> Vec<Output> {
     let mut node = SingleNode::start(program, endpoint).await;
     let outputs = invocations.iter().map(|invocation| etcdctl(endpoint, invocation)).collect();
-    node.check().expect("the node still runs");
+    node.check().expect("node is still running");
     outputs
 }
 
 fn etcdctl(endpoint: &str, invocation: &Invocation) -> Output {
-    let (host, _) = endpoint.split_once(':').expect("host:port");
+    let (host, _) = endpoint.split_once(':').expect("endpoint is host:port");
     // Nothing listens on this address.
     let nowhere = format!("{host}:2399");
     let mut command = Command::new(etcd_tools().join("etcdctl"));
@@ -76,12 +76,12 @@ fn etcdctl(endpoint: &str, invocation: &Invocation) -> Output {
     let fill = |word: &String| word.replace("$ENDPOINT", endpoint).replace("$NOWHERE", &nowhere);
     command.args(invocation.words.iter().map(fill));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("etcdctl can be started");
-    let mut stdin = child.stdin.take().expect("is piped");
+    let mut child = command.spawn().expect("start etcdctl");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     // This fails, harmlessly, if `etcdctl` exits without reading its input.
     let _ = stdin.write_all(invocation.stdin.as_bytes());
     drop(stdin);
-    child.wait_with_output().expect("etcdctl ends")
+    child.wait_with_output().expect("wait for etcdctl")
 }
 
 fn outcome(invocation: &Invocation, output: &Output) -> Outcome {

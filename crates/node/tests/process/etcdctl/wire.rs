@@ -72,12 +72,12 @@ fn varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
 #[test]
 fn only_the_term_in_the_header_is_removed() {
     // header {3: 7, 4: 2}, 2: "ab", 4: 300
-    let answer = b"\x0a\x04\x18\x07\x20\x02\x12\x02ab\x20\xac\x02";
+    let response = b"\x0a\x04\x18\x07\x20\x02\x12\x02ab\x20\xac\x02";
     assert_eq!(
-        without_term(answer).as_deref(),
+        without_term(response).as_deref(),
         Some(b"{\x18\x07}\x12\x02ab\x20\xac\x02".as_slice())
     );
-    assert_eq!(first_content(answer).as_deref(), Some(b"\x18\x07\x20\x02".as_slice()));
+    assert_eq!(first_content(response).as_deref(), Some(b"\x18\x07\x20\x02".as_slice()));
     assert_eq!(without_term(b"").as_deref(), Some(b"".as_slice()));
     assert_eq!(without_term(b"Error: no message"), None);
     assert_eq!(without_term(b"\x0a\x09\x18"), None, "cut off");

@@ -31,8 +31,8 @@ impl Ca {
         let mut params = params(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
-        let key = KeyPair::generate().expect("a key");
-        let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
+        let key = KeyPair::generate().expect("generate key pair");
+        let issuer = CertifiedIssuer::self_signed(params, key).expect("sign certificate");
         let ca = Ca { issuer, directory: directory.to_owned() };
         ca.write(&format!("{name}.pem"), ca.pem());
         ca.write(&format!("{name}.key"), ca.issuer.key().serialize_pem());
@@ -41,9 +41,11 @@ impl Ca {
 
     /// An intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str) -> Ca {
-        let (mut params, key) = (params(name, &[]), KeyPair::generate().expect("a key"));
+        let (mut params, key) =
+            (params(name, &[]), KeyPair::generate().expect("generate key pair"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::signed_by(params, key, &self.issuer).expect("a certificate");
+        let issuer =
+            CertifiedIssuer::signed_by(params, key, &self.issuer).expect("sign certificate");
         Ca { issuer, directory: self.directory.clone() }
     }
 
@@ -58,9 +60,10 @@ impl Ca {
 
     /// Like [`Ca::issue`], with custom parameters.
     pub fn issue_with(&self, name: &str, hosts: &[&str], change: fn(&mut CertificateParams)) {
-        let (mut params, key) = (params(name, hosts), KeyPair::generate().expect("a key"));
+        let (mut params, key) =
+            (params(name, hosts), KeyPair::generate().expect("generate key pair"));
         change(&mut params);
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
+        let cert = params.signed_by(&key, &self.issuer).expect("sign certificate");
         self.write(&format!("{name}.pem"), cert.pem());
         self.write(&format!("{name}.key"), key.serialize_pem());
     }
@@ -81,21 +84,21 @@ impl Ca {
             revoked_certs: names.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = list.signed_by(&self.issuer).expect("a list");
+        let list = list.signed_by(&self.issuer).expect("sign CRL");
         self.write("crl.der", list.der());
-        self.write("crl.pem", list.pem().expect("a list"));
+        self.write("crl.pem", list.pem().expect("encode CRL"));
     }
 
     /// Writes a file in the directory.
     pub fn write(&self, file: &str, contents: impl AsRef<[u8]>) {
-        fs::write(self.directory.join(file), contents).expect("the directory is writable");
+        fs::write(self.directory.join(file), contents).expect("write file");
     }
 }
 
 /// The name is also the serial number.
 fn params(name: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|&host| host.to_owned()).collect();
-    let mut params = CertificateParams::new(hosts).expect("the hosts are valid");
+    let mut params = CertificateParams::new(hosts).expect("valid host names");
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(SerialNumber::from_slice(name.as_bytes()));
     params
@@ -114,7 +117,7 @@ pub fn for_servers(params: &mut CertificateParams) {
 impl TestCluster {
     /// The IP address of all nodes.
     pub fn ip(&self) -> String {
-        self.endpoints()[0].split(':').next().expect("host:port").to_owned()
+        self.endpoints()[0].split(':').next().expect("endpoint is host:port").to_owned()
     }
 
     /// A node's TLS client endpoint, as `host:port`. The harness itself uses the plaintext port.

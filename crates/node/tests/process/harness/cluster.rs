@@ -55,7 +55,7 @@ impl TestCluster {
         env: &[(&str, OsString)],
     ) -> Self {
         let permit = run_shared();
-        let directory = TempDir::with_prefix("balsa-process-").expect("a temporary directory");
+        let directory = TempDir::with_prefix("balsa-process-").expect("create temp dir");
         let cluster = Cluster::new(&Options {
             program: program.to_owned(),
             nodes,
@@ -89,12 +89,12 @@ impl TestCluster {
             Ok(read_log(&directory, node).lines().filter(has_all).nth(count - 1).map(drop))
         })
         .await
-        .expect("the line comes");
+        .expect("line appears in the log");
     }
 
     /// Starts the stopped nodes and waits until all are ready.
     pub async fn start_all(&mut self) {
-        self.try_start_all().await.expect("nodes start and serve");
+        self.try_start_all().await.expect("nodes start and become ready");
     }
 
     /// Like [`start_all`](Self::start_all), for nodes that may fail to start.
@@ -105,18 +105,18 @@ impl TestCluster {
 
     /// Starts a node unless it is already running, and waits until it is ready.
     pub async fn start_node(&mut self, node: usize) {
-        self.process(node).start().expect("the node starts");
-        self.cluster.ready_node(node, STEP_TIMEOUT).await.expect("the node serves");
+        self.process(node).start().expect("start node");
+        self.cluster.ready_node(node, STEP_TIMEOUT).await.expect("node becomes ready");
     }
 
     /// Kills a node with SIGKILL.
     pub fn kill_node(&mut self, node: usize) {
-        self.process(node).kill().expect("the node can be killed");
+        self.process(node).kill().expect("kill node");
     }
 
     /// Waits until there is a leader, and returns it.
     pub async fn wait_leader(&mut self) -> usize {
-        self.cluster.leader(STEP_TIMEOUT).await.expect("there is a leader")
+        self.cluster.leader(STEP_TIMEOUT).await.expect("a leader is elected")
     }
 
     /// Waits until a node other than `than` is the leader, and returns it.
@@ -134,14 +134,14 @@ impl TestCluster {
             Ok(None)
         })
         .await
-        .expect("there is another leader")
+        .expect("a new leader is elected")
     }
 
     /// The highest term of all running nodes.
     pub async fn term(&self) -> u64 {
         let mut highest = 0;
         for node in self.running() {
-            let status = self.status(node).await.expect("the node answers");
+            let status = self.status(node).await.expect("get node status");
             highest = highest.max(status.raft_term);
         }
         highest
@@ -149,20 +149,20 @@ impl TestCluster {
 
     /// The latest revision that a node has applied.
     pub async fn revision(&self, node: usize) -> i64 {
-        let status = self.status(node).await.expect("the node answers");
-        status.header.expect("has a header").revision
+        let status = self.status(node).await.expect("get node status");
+        status.header.expect("response header").revision
     }
 
     /// The cluster's id, as this node reports it.
     pub async fn cluster_id(&self, node: usize) -> u64 {
-        let status = self.status(node).await.expect("the node answers");
-        status.header.expect("has a header").cluster_id
+        let status = self.status(node).await.expect("get node status");
+        status.header.expect("response header").cluster_id
     }
 
     /// A node's id.
     pub async fn id(&self, node: usize) -> u64 {
-        let status = self.status(node).await.expect("the node answers");
-        status.header.expect("has a header").member_id
+        let status = self.status(node).await.expect("get node status");
+        status.header.expect("response header").member_id
     }
 
     /// All nodes except this one.
@@ -172,7 +172,7 @@ impl TestCluster {
 }
 
 fn read_log(directory: &Path, node: usize) -> String {
-    fs::read_to_string(directory.join(format!("n{}.log", node + 1))).expect("a node has a log")
+    fs::read_to_string(directory.join(format!("n{}.log", node + 1))).expect("read node log")
 }
 
 impl Deref for TestCluster {

@@ -11,10 +11,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The maximum size of a relayed chunk.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum number of chunks in flight on one connection.
-const MAX_PIECES: usize = 1024;
+const MAX_CHUNKS: usize = 1024;
 
 /// The links with faults, as (from, to).
 pub type Links = BTreeMap<(usize, usize), Link>;
@@ -40,9 +40,9 @@ pub async fn relay(
     mut links: watch::Receiver<Links>,
     random: &Mutex<Random>,
 ) {
-    let (sent, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_PIECES);
+    let (sent, mut chunks) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     let reads = async move {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length @ 1..) = input.read(&mut buffer).await {
             if sent.send((Instant::now(), buffer[..length].to_vec())).await.is_err() {
                 return;
@@ -53,16 +53,16 @@ pub async fn relay(
         std::future::pending::<()>().await;
     };
     let writes = async {
-        while let Some((received_at, mut piece)) = pieces.recv().await {
+        while let Some((received_at, mut chunk)) = chunks.recv().await {
             let Some(state) = until_not_cut(&mut links, link).await else { return };
             sleep_until(received_at + state.delay).await;
             if let Some(rate) = state.bytes_per_second {
-                sleep(Duration::from_secs_f64(piece.len() as f64 / rate as f64)).await;
+                sleep(Duration::from_secs_f64(chunk.len() as f64 / rate as f64)).await;
             }
             if let Some(one_in) = state.flips_one_in {
-                flip_bit(&mut piece, one_in, random);
+                flip_bit(&mut chunk, one_in, random);
             }
-            if output.write_all(&piece).await.is_err() {
+            if output.write_all(&chunk).await.is_err() {
                 return;
             }
         }
@@ -83,10 +83,10 @@ async fn until_not_cut(links: &mut watch::Receiver<Links>, link: (usize, usize))
 }
 
 /// Flips a bit in one of every `one_in` chunks, on average.
-fn flip_bit(piece: &mut [u8], one_in: u64, random: &Mutex<Random>) {
+fn flip_bit(chunk: &mut [u8], one_in: u64, random: &Mutex<Random>) {
     let mut random = random.lock().unwrap_or_else(PoisonError::into_inner);
     if random.one_in(one_in) {
-        let bit = random.below(8 * piece.len() as u64) as usize;
-        piece[bit / 8] ^= 1 << (bit % 8);
+        let bit = random.below(8 * chunk.len() as u64) as usize;
+        chunk[bit / 8] ^= 1 << (bit % 8);
     }
 }

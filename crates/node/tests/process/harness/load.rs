@@ -16,7 +16,7 @@ use super::{CALL_TIMEOUT, POLL_INTERVAL, Record, STEP_TIMEOUT};
 pub const PREFIX: &str = "load/";
 
 /// A client's backoff after a failed write.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Clients that write to a cluster. Each client writes sequentially, and every write has a unique
 /// key and value. A failed write is not retried; the client moves on to the next node.
@@ -68,7 +68,7 @@ impl Shared {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panicked")
+    mutex.lock().expect("mutex poisoned")
 }
 
 impl Load {
@@ -138,7 +138,7 @@ impl Load {
         };
         let began = Instant::now();
         while lock(&self.shared.versions).used.iter().any(|seen| *seen < version) {
-            assert!(began.elapsed() < STEP_TIMEOUT, "a client does not finish its write");
+            assert!(began.elapsed() < STEP_TIMEOUT, "a client did not finish its write");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -163,7 +163,7 @@ impl Load {
         self.shared.must_stop.store(true, Ordering::Relaxed);
         let mut all = Record::default();
         while let Some(one) = self.clients.join_next().await {
-            all.join(one.expect("a client does not panic"));
+            all.join(one.expect("client task panicked"));
         }
         all
     }
@@ -186,14 +186,14 @@ async fn write_until_stopped(
         let value = Bytes::from(format!("value of {name}/{number}, sent to node {node}"));
         let request =
             PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
-        let answer = shared.connection(client, node).put(request, timeout).await;
-        record.add(key, value, answer.is_ok());
-        match answer {
+        let response = shared.connection(client, node).put(request, timeout).await;
+        record.add(key, value, response.is_ok());
+        match response {
             Ok(_) => shared.add_acknowledged(),
             Err(status) => {
                 shared.add_failure(&status);
                 node += 1;
-                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                tokio::time::sleep(FAILURE_BACKOFF).await;
             }
         }
     }

@@ -25,7 +25,7 @@ impl TestCluster {
             Ok(sum(&page, name).filter(|found| *found == value))
         })
         .await
-        .expect("the value comes");
+        .expect("metric reaches the value");
     }
 }
 
@@ -33,7 +33,7 @@ fn sum(page: &str, name: &str) -> Option<f64> {
     let is_sample =
         |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
     let values = page.lines().filter(is_sample).filter_map(|line| line.rsplit(' ').next());
-    values.map(|value| value.parse::<f64>().expect("a sample is a number")).reduce(|a, b| a + b)
+    values.map(|value| value.parse::<f64>().expect("parse sample")).reduce(|a, b| a + b)
 }
 
 #[test]

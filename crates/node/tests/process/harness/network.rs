@@ -56,7 +56,7 @@ struct Connection {
 impl Network {
     /// Starts a relay for each node of a cluster, and restarts the nodes.
     pub async fn between(cluster: &mut TestCluster) -> Network {
-        cluster.kill().expect("all nodes can be killed");
+        cluster.kill().expect("kill all nodes");
         let addresses: Vec<_> = (0..cluster.size())
             .map(|node| move_peer_port(&mut cluster.process(node).spec_mut().args))
             .collect();
@@ -137,11 +137,11 @@ impl Network {
     /// Makes a node's relay accept connections.
     pub async fn accept(&mut self, to: usize) {
         let (advertised, listens_at) = self.addresses[to];
-        let listener = TcpListener::bind(advertised).await.expect("the address is free");
+        let listener = TcpListener::bind(advertised).await.expect("bind address");
         let shared = self.shared.clone();
         self.relays[to] = Some(tokio::spawn(async move {
             loop {
-                let (incoming, _) = listener.accept().await.expect("connections can be taken");
+                let (incoming, _) = listener.accept().await.expect("accept connection");
                 shared.relay(incoming, to, listens_at);
             }
         }));
@@ -179,7 +179,7 @@ impl Shared {
     ) {
         let Ok(outgoing) = TcpStream::connect(listens_at).await else { return };
         for stream in [&incoming, &outgoing] {
-            stream.set_nodelay(true).expect("a socket that is open can be set");
+            stream.set_nodelay(true).expect("set TCP_NODELAY");
         }
         let ((incoming_read, incoming_write), (outgoing_read, outgoing_write)) =
             (incoming.into_split(), outgoing.into_split());
@@ -201,10 +201,11 @@ impl Shared {
 /// Moves a node's peer listener off the port that it advertises. Returns the advertised address and
 /// the real one.
 pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
-    let at = args.iter().position(|arg| arg == "--listen-peer-urls").expect("it has a port");
-    let url = args[at + 1].to_str().expect("a URL is text");
-    let advertised = url.strip_prefix("http://").expect("it is a URL");
-    let advertised: SocketAddr = advertised.parse().expect("it is an address");
+    let at =
+        args.iter().position(|arg| arg == "--listen-peer-urls").expect("find --listen-peer-urls");
+    let url = args[at + 1].to_str().expect("URL is UTF-8");
+    let advertised = url.strip_prefix("http://").expect("valid URL");
+    let advertised: SocketAddr = advertised.parse().expect("parse address");
     let listens_at = SocketAddr::new(advertised.ip(), advertised.port() + PORT_OFFSET);
     args[at + 1] = format!("http://{listens_at}").into();
     (advertised, listens_at)

@@ -9,11 +9,11 @@ use testkit::binaries::build_with_script;
 use testkit::repository;
 
 /// The environment variable that selects a binary other than `balsa` for the tests.
-const OTHER_PROGRAM: &str = "PROCESS_TESTS_ON";
+const OTHER_BINARY: &str = "PROCESS_TESTS_ON";
 
 /// The server binary under test.
 pub fn balsa() -> PathBuf {
-    env::var_os(OTHER_PROGRAM).map_or_else(|| env!("CARGO_BIN_EXE_balsa").into(), PathBuf::from)
+    env::var_os(OTHER_BINARY).map_or_else(|| env!("CARGO_BIN_EXE_balsa").into(), PathBuf::from)
 }
 
 /// The binary of the previous format version: taken from the environment variable `PREVIOUS_BALSA`,
@@ -36,7 +36,8 @@ pub fn library(source: &str) -> PathBuf {
         .expect("start cc");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{} does not compile:\n{errors}", source.display());
-    let library = directory.join(source.with_extension("so").file_name().expect("a file name"));
+    let library =
+        directory.join(source.with_extension("so").file_name().expect("source has a file name"));
     compiled.persist(&library).expect("rename the compiled library");
     library
 }

@@ -23,7 +23,7 @@ impl Record {
     /// Adds a write of a key that has not been written before.
     pub fn add(&mut self, key: Bytes, value: Bytes, is_acknowledged: bool) {
         let known = self.writes.insert(key, Write { value, is_acknowledged });
-        assert_eq!(known, None, "each write has its own key");
+        assert_eq!(known, None, "a key was written twice");
     }
 
     /// Merges another record, whose keys must be disjoint from this one's.

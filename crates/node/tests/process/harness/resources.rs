@@ -8,12 +8,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimi
 pub fn raise_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-        .expect("a limit can be raised to its maximum");
+        .expect("raise the open file limit");
 }
 
 /// Gives this thread the lowest priority, see `sched(7)`.
 pub fn lower_priority() {
-    setpriority_process(None, 19).expect("the priority can be lowered");
+    setpriority_process(None, 19).expect("lower priority");
 }
 
 /// The peak resident memory of a process, in bytes; see `proc_pid_status(5)`.
@@ -27,8 +27,8 @@ pub fn memory(pid: u32) -> u64 {
 }
 
 fn read_status(pid: u32, name: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("read file");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.and_then(|line| line.split_whitespace().next());
-    1024 * kib.and_then(|kib| kib.parse::<u64>().ok()).expect("the status has this line")
+    1024 * kib.and_then(|kib| kib.parse::<u64>().ok()).expect("field in /proc status")
 }

@@ -27,17 +27,17 @@ impl SingleNode {
     /// Starts the node, and waits until it serves.
     pub async fn start(program: &Path, endpoint: &str) -> SingleNode {
         let permit = run_shared();
-        let directory = TempDir::with_prefix("balsa-single-").expect("a temporary directory");
+        let directory = TempDir::with_prefix("balsa-single-").expect("create temp dir");
         let mut process = process(program, endpoint, directory.path());
-        process.start().expect("the node starts");
+        process.start().expect("start node");
         let mut connection = Connection::new(endpoint);
         let began = Instant::now();
         let read = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
         while let Err(status) = connection.range(read.clone(), CALL_TIMEOUT).await {
-            process.check().expect("the node runs");
+            process.check().expect("node is still running");
             assert!(
                 began.elapsed() < STEP_TIMEOUT,
-                "{} does not serve: {status}",
+                "{} did not become ready: {status}",
                 program.display()
             );
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -56,7 +56,7 @@ impl SingleNode {
 }
 
 fn process(program: &Path, endpoint: &str, directory: &Path) -> Process {
-    let (host, _) = endpoint.split_once(':').expect("host:port");
+    let (host, _) = endpoint.split_once(':').expect("endpoint is host:port");
     let client_url = format!("http://{endpoint}");
     let peer_url = format!("http://{host}:2380");
     let data = directory.join("default").display().to_string();

@@ -58,8 +58,8 @@ impl TestCluster {
             let revision = self
                 .until("a linearizable read on each node", STEP_TIMEOUT, async |_| {
                     let request = RangeRequest { key: PREFIX.into(), ..RangeRequest::default() };
-                    let answer = connection.range(request, CALL_TIMEOUT).await?;
-                    answer.header.map(|header| Some(header.revision)).ok_or_else(no_header)
+                    let response = connection.range(request, CALL_TIMEOUT).await?;
+                    response.header.map(|header| Some(header.revision)).ok_or_else(no_header)
                 })
                 .await
                 .expect("each node serves reads");
@@ -73,8 +73,8 @@ impl TestCluster {
                     serializable: true,
                     ..RangeRequest::default()
                 };
-                let answer = connection.range(request, CALL_TIMEOUT).await?;
-                let revision = answer.header.ok_or_else(no_header)?.revision;
+                let response = connection.range(request, CALL_TIMEOUT).await?;
+                let revision = response.header.ok_or_else(no_header)?.revision;
                 Ok((revision >= newest).then_some(()))
             })
             .await
@@ -99,29 +99,25 @@ impl TestCluster {
                 serializable: true,
                 ..RangeRequest::default()
             };
-            let page =
-                connection.range(request, CALL_TIMEOUT).await.expect("a node reads its store");
+            let page = connection.range(request, CALL_TIMEOUT).await.expect("read page");
             let has_more = page.more;
             let rewritten = page.kvs.iter().find(|pair| pair.version != 1);
-            assert_eq!(
-                rewritten, None,
-                "each key is written once, and so each write took place once"
-            );
+            assert_eq!(rewritten, None, "a write was applied twice");
             store.extend(page.kvs.into_iter().map(|pair| (pair.key, pair.value)));
             if !has_more {
                 return store;
             }
-            let (last, _) = store.last_key_value().expect("a page before the last has keys");
+            let (last, _) = store.last_key_value().expect("non-final page has keys");
             key = [last.as_ref(), b"\0"].concat().into();
         }
     }
 
     async fn hash(&self, node: usize, revision: i64) -> HashKvResponse {
         let mut connection = self.connection(node);
-        connection.hash_kv(revision, STEP_TIMEOUT).await.expect("a node hashes its store")
+        connection.hash_kv(revision, STEP_TIMEOUT).await.expect("hash the store")
     }
 }
 
 fn no_header() -> Status {
-    Status::internal("the answer has no header")
+    Status::internal("the response has no header")
 }

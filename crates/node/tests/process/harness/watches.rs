@@ -19,7 +19,7 @@ pub const FIRST_REVISION: i64 = 2;
 /// A stream of watches.
 pub struct Watches {
     requests: mpsc::UnboundedSender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
 }
 
 impl Watches {
@@ -27,31 +27,33 @@ impl Watches {
     pub async fn open(channel: Channel, first: WatchCreateRequest) -> Result<Watches, Status> {
         let (requests, sent) = mpsc::unbounded_channel();
         let request_union = Some(RequestUnion::CreateRequest(first));
-        requests.send(WatchRequest { request_union }).expect("the receiver exists");
+        requests.send(WatchRequest { request_union }).expect("send first watch request");
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(UnboundedReceiverStream::new(sent)).await?.into_inner();
-        Ok(Watches { requests, answers })
+        let responses = client.watch(UnboundedReceiverStream::new(sent)).await?.into_inner();
+        Ok(Watches { requests, responses })
     }
 
     pub fn send(&self, request: RequestUnion) {
         let request = WatchRequest { request_union: Some(request) };
-        self.requests.send(request).expect("the stream is open");
+        self.requests.send(request).expect("send watch request");
     }
 
     /// The next response. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
-        let answer = timeout(STEP_TIMEOUT, self.answers.message()).await;
-        answer.expect("an answer comes in time")?.ok_or_else(|| Status::aborted("it has ended"))
+        let response = timeout(STEP_TIMEOUT, self.responses.message()).await;
+        response
+            .expect("watch response timed out")?
+            .ok_or_else(|| Status::aborted("the stream ended"))
     }
 }
 
 /// Opens a connection for watches.
 pub async fn connect(endpoint: &str) -> Channel {
-    try_connect(endpoint).await.expect("the node listens")
+    try_connect(endpoint).await.expect("connect to node")
 }
 
 async fn try_connect(endpoint: &str) -> Result<Channel, tonic::transport::Error> {
-    Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL").connect().await
+    Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL").connect().await
 }
 
 /// A client that watches all keys, and fails over when its member is killed. Each revision must
@@ -90,8 +92,8 @@ impl WatchingClient {
                 continue;
             };
             for event in events {
-                let kv = event.kv.expect("an event has a key");
-                assert_eq!(kv.mod_revision, self.next, "the next event");
+                let kv = event.kv.expect("event has a key");
+                assert_eq!(kv.mod_revision, self.next, "an event is missing or out of order");
                 self.next += 1;
             }
         }
@@ -109,8 +111,8 @@ impl WatchingClient {
             };
             self.watches = Some(Watches::open(channel, all).await?);
         }
-        let answer = self.watches.as_mut().expect("it was opened").next().await?;
-        assert!(!answer.canceled, "{answer:?}");
-        Ok(answer.events)
+        let response = self.watches.as_mut().expect("watch stream is open").next().await?;
+        assert!(!response.canceled, "{response:?}");
+        Ok(response.events)
     }
 }

@@ -30,7 +30,7 @@ pub struct PausedInstallation(TempDir);
 impl PausedInstallation {
     /// Pauses the next installation on this node. Must be called before the node is started.
     pub fn of(cluster: &mut TestCluster, node: usize) -> PausedInstallation {
-        let directory = TempDir::with_prefix("balsa-hold-").expect("a temporary directory");
+        let directory = TempDir::with_prefix("balsa-hold-").expect("create temp dir");
         let library = library("tests/process/installations/hold.c").into_os_string();
         let env = &mut cluster.process(node).spec_mut().env;
         env.push(("LD_PRELOAD".into(), library));
@@ -45,12 +45,12 @@ impl PausedInstallation {
         cluster
             .until("a node replaces its state", STEP_TIMEOUT, has_begun)
             .await
-            .expect("it needs a snapshot");
+            .expect("node needs a snapshot");
     }
 
     /// Lets the installation continue.
     pub fn release(&self) {
-        fs::write(self.0.path().join("continue"), "").expect("a file can be written");
+        fs::write(self.0.path().join("continue"), "").expect("write file");
     }
 }
 
@@ -78,7 +78,7 @@ async fn kill_the_leader_during_an_installation(half: Duration) {
     cluster.kill_node(installing);
     write_missed_entries(&mut cluster, leader).await;
     let installation = PausedInstallation::of(&mut cluster, installing);
-    cluster.process(installing).start().expect("the node starts");
+    cluster.process(installing).start().expect("start node");
     installation.wait_until_begun(&mut cluster).await;
 
     let endpoints =
@@ -89,9 +89,9 @@ async fn kill_the_leader_during_an_installation(half: Duration) {
     cluster.kill_node(leader);
     write_for(&load, half).await;
     let gap = load.longest_gap(killed);
-    println!("without a write for {gap:?}");
+    println!("write gap {gap:?}");
     assert!(gap < LONGEST_GAP, "no write succeeded for {gap:?}");
-    assert_eq!(cluster.metric(installing, INSTALLED).await, 0.0, "the installation goes on");
+    assert_eq!(cluster.metric(installing, INSTALLED).await, 0.0, "the installation finished early");
 
     installation.release();
     cluster.start_all().await;
@@ -120,7 +120,7 @@ pub async fn write_missed_entries(cluster: &mut TestCluster, leader: usize) {
             for _ in 0..writes / at_once {
                 let (key, value) = (format!("missed {writer}").into(), vec![b'x'; bytes].into());
                 let put = PutRequest { key, value, ..PutRequest::default() };
-                connection.put(put, CALL_TIMEOUT).await.expect("two of three nodes are enough");
+                connection.put(put, CALL_TIMEOUT).await.expect("put with two of three nodes");
             }
         });
     }

@@ -65,7 +65,7 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     calls.retain(|call| call.began >= quiet_since);
     let is_around = |call: &Call| call.began + call.took + AROUND >= taken;
     let (around, before): (Vec<Call>, Vec<Call>) = calls.into_iter().partition(is_around);
-    let bytes = cluster.status(leader).await.expect("the leader answers").db_size;
+    let bytes = cluster.status(leader).await.expect("get leader status").db_size;
     let (count_before, count_around) = (before.len(), around.len());
     let (p99_before, p99_around) = (p99(before), p99(around));
     println!(
@@ -73,8 +73,8 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
          {count_around} writes around it {p99_around:?}",
         bytes / 1_000_000
     );
-    assert!(bytes >= 1_000_000_000, "the store has {bytes} bytes only");
-    assert!(p99_around <= p99_before.mul_f64(MAX_FACTOR), "it rose from {p99_before:?}");
+    assert!(bytes >= 1_000_000_000, "the store has only {bytes} bytes");
+    assert!(p99_around <= p99_before.mul_f64(MAX_FACTOR), "the p99 rose from {p99_before:?}");
 }
 
 /// Waits for a checkpoint that follows a quiet period; filling the store triggers some checkpoints,
@@ -115,7 +115,7 @@ async fn write(
         let key = format!("written/{client}/{}", calls.len()).into();
         let put = PutRequest { key, value: vec![b'v'; 256].into(), ..PutRequest::default() };
         let began = Instant::now();
-        connection.put(put, CALL_TIMEOUT).await.expect("the leader writes");
+        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
         calls.push(Call { began, took: began.elapsed() });
     }
     calls
@@ -144,7 +144,7 @@ async fn fill_store(cluster: &TestCluster, leader: usize) {
                     success: keys.map(filling_put).collect(),
                     ..TxnRequest::default()
                 };
-                connection.txn(txn, CALL_TIMEOUT).await.expect("the leader writes");
+                connection.txn(txn, CALL_TIMEOUT).await.expect("write to the leader");
             }
         });
     }

@@ -36,13 +36,17 @@ async fn concurrent_reads_share_heartbeat_rounds() {
     let in_turn = cluster.metric(leader, READ_ROUNDS).await - before - concurrent;
     println!("{READS} reads on the leader: {concurrent} rounds together, {in_turn} in turn");
     assert!((1.0..MAX_ROUNDS).contains(&concurrent), "{concurrent} rounds");
-    assert!(in_turn >= READS as f64, "{in_turn} rounds: they are not counted");
+    assert!(in_turn >= READS as f64, "only {in_turn} rounds were counted");
 
     let before = cluster.metric(leader, READ_ROUNDS).await;
     let ranges_before = cluster.metric(leader, RANGES).await;
     read_concurrently(&cluster, follower).await;
     read_in_turn(&cluster, follower).await;
-    assert_eq!(cluster.metric(leader, READ_ROUNDS).await, before, "a follower's reads need none");
+    assert_eq!(
+        cluster.metric(leader, READ_ROUNDS).await,
+        before,
+        "follower reads caused heartbeats"
+    );
     assert_eq!(cluster.metric(leader, RANGES).await, ranges_before, "the leader's store was read");
 }
 
@@ -53,14 +57,14 @@ async fn read_concurrently(cluster: &TestCluster, node: usize) {
         reads.spawn(async move { connection.range(get(), CALL_TIMEOUT).await });
     }
     for read in reads.join_all().await {
-        read.expect("the node answers");
+        read.expect("get node status");
     }
 }
 
 async fn read_in_turn(cluster: &TestCluster, node: usize) {
     let mut connection = cluster.connection(node);
     for _ in 0..READS {
-        connection.range(get(), CALL_TIMEOUT).await.expect("the node answers");
+        connection.range(get(), CALL_TIMEOUT).await.expect("get node status");
     }
 }
 

@@ -34,7 +34,7 @@ async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
         let status = cluster.process(leader).stop(STEP_TIMEOUT);
         let took = began.elapsed();
         is_over.store(true, Ordering::Relaxed);
-        (took, status.expect("it stops"), watched.join().expect("watching does not fail"))
+        (took, status.expect("stop node"), watched.join().expect("gap monitor panicked"))
     });
     let next = cluster.wait_leader().await;
     load.wait_for_more_writes(1_000).await;
@@ -43,11 +43,11 @@ async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
         "SIGTERM of the leader under 8 clients: ended with {status} after {took:?}; no write was \
          acknowledged for {gap:?} at most; {failed} writes failed"
     );
-    assert!(status.success(), "it ended with {status}");
-    assert!(took <= MAX_STOP, "it took {took:?} to stop");
+    assert!(status.success(), "the node exited with {status}");
+    assert!(took <= MAX_STOP, "the leader took {took:?} to stop");
     assert!(gap < ELECTION_TIMEOUT, "no write succeeded for {gap:?}");
-    assert_ne!(next, leader, "a stopped node does not lead");
-    let log = fs::read_to_string(&cluster.process(leader).spec().log).expect("it has a log");
+    assert_ne!(next, leader, "the stopped node is still the leader");
+    let log = fs::read_to_string(&cluster.process(leader).spec().log).expect("read node log");
     assert!(log.contains("leadership transferred"), "no transfer in the log:\n{log}");
 
     cluster.start_node(leader).await;
@@ -72,11 +72,11 @@ async fn a_member_with_a_deleted_directory_does_not_start() {
     load.wait_for_writes(200).await;
     cluster.kill_node(wiped);
     let directory = cluster.directory().join(format!("n{}", wiped + 1));
-    fs::remove_dir_all(&directory).expect("its directory can be removed");
+    fs::remove_dir_all(&directory).expect("wipe data directory");
 
     let node = cluster.process(wiped);
-    node.start().expect("the program starts");
-    let status = node.wait(STEP_TIMEOUT).expect("and ends by itself");
+    node.start().expect("start node");
+    let status = node.wait(STEP_TIMEOUT).expect("node exits");
     let log = node.log_end();
     assert_eq!(status.code(), Some(1), "{log}");
     for words in ["was in the cluster before with the data directory", "restore the old directory"]
@@ -85,7 +85,7 @@ async fn a_member_with_a_deleted_directory_does_not_start() {
     }
     load.wait_for_more_writes(200).await;
     let record = load.stop().await;
-    assert_eq!(record.unknown(), 0, "two of three nodes are enough");
+    assert_eq!(record.unknown(), 0, "writes failed with two of three nodes");
     println!("a wiped member was rejected while the others took {} writes", record.acknowledged());
 }
 
@@ -94,7 +94,7 @@ async fn wait_until_directories_are_recorded(cluster: &mut TestCluster, leader: 
     let log = cluster.process(leader).spec().log.clone();
     cluster
         .until("the record of the directories", STEP_TIMEOUT, async |_| {
-            let text = fs::read_to_string(&log).expect("the leader has a log");
+            let text = fs::read_to_string(&log).expect("read leader log");
             Ok(text.contains("membership changed").then_some(()))
         })
         .await

@@ -18,7 +18,7 @@ use tower_service::Service;
 use crate::etcdctl::wire;
 
 /// How long to wait for a response. Some requests get none.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A test case: one request, which may be invalid.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ pub struct Outcome {
     /// The gRPC code and message; `None` for a non-gRPC response.
     pub status: Option<(tonic::Code, String)>,
     /// The rest of the response, without the term in the header.
-    pub answer: String,
+    pub content: String,
 }
 
 impl Row {
@@ -84,26 +84,26 @@ impl Row {
     pub async fn send(&self, channel: &mut Channel) -> Outcome {
         let mut request = Request::new(Body::new(axum::body::Body::from(self.body.clone())));
         *request.method_mut() = self.method.clone();
-        *request.uri_mut() = self.path.parse().expect("the path is valid");
+        *request.uri_mut() = self.path.parse().expect("parse path");
         for (name, value) in &self.headers {
             let value = HeaderValue::from_static(value);
             request.headers_mut().insert(HeaderName::from_static(name), value);
         }
         let is_range_stream = self.path.ends_with("/RangeStream");
-        let outcome = timeout(ANSWER_TIMEOUT, answer(channel, request, is_range_stream)).await;
-        let outcome = outcome.unwrap_or_else(|_| Err("no answer".to_owned()));
-        outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, answer: error })
+        let outcome = timeout(RESPONSE_TIMEOUT, exchange(channel, request, is_range_stream)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err("no response".to_owned()));
+        outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, content: error })
     }
 }
 
 /// A message in a gRPC frame: a flag, the length, the bytes. The flag is 1 if the message is
 /// compressed, otherwise 0.
 pub fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(message.len()).expect("it is no more than 4 GiB");
+    let length = u32::try_from(message.len()).expect("length fits in u32");
     [&[flag], &length.to_be_bytes()[..], message].concat()
 }
 
-async fn answer(
+async fn exchange(
     channel: &mut Channel,
     request: Request<Body>,
     is_range_stream: bool,
@@ -122,12 +122,12 @@ async fn answer(
         }
     }
     let status = status(&trailers);
-    let answer = if status.is_some() {
+    let content = if status.is_some() {
         messages(&bytes, is_range_stream)
     } else {
         text(&head.headers, &bytes)
     };
-    Ok(Outcome { http: head.status.as_u16(), status, answer })
+    Ok(Outcome { http: head.status.as_u16(), status, content })
 }
 
 fn status(headers: &HeaderMap) -> Option<(tonic::Code, String)> {

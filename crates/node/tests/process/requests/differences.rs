@@ -9,27 +9,27 @@ enum Scope {
     /// The message. The code must be equal.
     Message,
     /// The whole response.
-    Answer,
+    Response,
 }
 
 // The reasons for the differences.
-const BY_PIECE: &str = "etcd sorts each piece of a stream separately, and leaves out keys of a \
+const PER_CHUNK: &str = "etcd sorts each chunk of a stream separately, and leaves out keys of a \
                         longer stream";
-const EMPTY: &str = "etcd never answers an empty request";
+const EMPTY: &str = "etcd never responds to an empty request";
 const STRICT: &str = "bytes after a message are an error in Balsa; etcd ignores them";
 const KIND: &str = "a field of the wrong type is an error in Balsa; Go treats it as unknown";
 const GZIP: &str = "Balsa does not accept compressed messages, and says so";
 
 /// The test cases whose responses differ.
 const DIFFERENCES: &[(&str, Scope, &str)] = &[
-    ("range stream: limit 1 in order 0 by 1", Scope::Answer, BY_PIECE),
-    ("message: a field of another kind", Scope::Answer, KIND),
-    ("message: none", Scope::Answer, EMPTY),
+    ("range stream: limit 1 in order 0 by 1", Scope::Response, PER_CHUNK),
+    ("message: a field of another kind", Scope::Response, KIND),
+    ("message: none", Scope::Response, EMPTY),
     ("message: a head cut off", Scope::Message, "Go has another message if the head is incomplete"),
-    ("message: with bytes behind it", Scope::Answer, STRICT),
-    ("message: longer than it says", Scope::Answer, STRICT),
-    ("header: a known encoding that is not used", Scope::Answer, GZIP),
-    ("header: a known encoding of garbage", Scope::Answer, GZIP),
+    ("message: with bytes behind it", Scope::Response, STRICT),
+    ("message: longer than it says", Scope::Response, STRICT),
+    ("header: a known encoding that is not used", Scope::Response, GZIP),
+    ("header: a known encoding of garbage", Scope::Response, GZIP),
 ];
 
 /// Compares the responses to a test case.

@@ -17,14 +17,14 @@ use super::harness::{SingleNode, balsa, etcd_tools};
 use call::{Outcome, Row};
 
 #[tokio::test]
-async fn invalid_requests_are_answered_as_by_etcd() {
+async fn responses_to_invalid_requests_match_etcd() {
     let rows = rows::all();
     let endpoint = format!("{}:2379", loopback());
-    let etcd_answers = send_all(&etcd_tools().join("etcd"), &endpoint, &rows).await;
-    let balsa_answers = send_all(&balsa(), &endpoint, &rows).await;
+    let etcd_responses = send_all(&etcd_tools().join("etcd"), &endpoint, &rows).await;
+    let balsa_responses = send_all(&balsa(), &endpoint, &rows).await;
 
     let mut wrong = Vec::new();
-    for ((row, etcd), balsa) in rows.iter().zip(etcd_answers).zip(balsa_answers) {
+    for ((row, etcd), balsa) in rows.iter().zip(etcd_responses).zip(balsa_responses) {
         if let Err(why) = differences::compare(&row.name, &etcd, &balsa) {
             wrong.push(format!("{}: {why}\n   etcd: {etcd:?}\n  balsa: {balsa:?}", row.name));
         }
@@ -37,12 +37,12 @@ async fn invalid_requests_are_answered_as_by_etcd() {
 /// close it.
 async fn send_all(program: &Path, endpoint: &str, rows: &[Row]) -> Vec<Outcome> {
     let mut node = SingleNode::start(program, endpoint).await;
-    let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("it is a URL");
+    let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL");
     let mut outcomes = Vec::new();
     for row in rows {
-        let mut channel = url.connect().await.expect("the node listens");
+        let mut channel = url.connect().await.expect("connect to node");
         outcomes.push(row.send(&mut channel).await);
-        node.check().unwrap_or_else(|error| panic!("{} ended the node: {error}", row.name));
+        node.check().unwrap_or_else(|error| panic!("{} crashed the node: {error}", row.name));
     }
     outcomes
 }

@@ -51,7 +51,7 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
     }
     cluster.start_all().await;
     let cpu = || -> Duration {
-        cluster.pids().into_iter().map(|pid| cpu_time(pid).expect("it runs")).sum()
+        cluster.pids().into_iter().map(|pid| cpu_time(pid).expect("read CPU time")).sum()
     };
     let [put, get] = ["put --val-size=256 --key-space-size=10000", "range a"].map(|load| {
         let args = format!("{flags} --conns=20 --clients=200 {load} --total={REQUESTS}");

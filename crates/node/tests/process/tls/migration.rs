@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use super::is_answered;
+use super::gets_response;
 use crate::harness::certificates::Ca;
 use crate::harness::{Load, STEP_TIMEOUT, TestCluster, etcd_tools};
 
@@ -42,23 +42,23 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
         let flags = format!("--listen-peer-urls={}", cluster.tls_peer_url(node));
         restart(&mut cluster, &load, node, &flags).await;
     }
-    assert_eq!(load.failures(), [""; 0], "on the way to TLS");
+    assert_eq!(load.failures(), [""; 0], "writes failed while enabling TLS");
 
     let (new, term) = (Ca::new(cluster.directory(), "new-ca"), cluster.term().await);
     new.issue("new-client", &[]);
     new.write("ca.pem", old.pem() + &new.pem());
     wait_for_reloads(&mut cluster, &load, 1).await;
-    assert!(is_answered(&cluster, &url, "old-client", ""));
-    assert!(is_answered(&cluster, &url, "new-client", ""));
+    assert!(gets_response(&cluster, &url, "old-client", ""));
+    assert!(gets_response(&cluster, &url, "new-client", ""));
     (0..3).for_each(|node| cluster.issue_for(&new, node));
     wait_for_reloads(&mut cluster, &load, 2).await;
     new.write("ca.pem", new.pem());
     wait_for_reloads(&mut cluster, &load, 3).await;
-    assert!(!is_answered(&cluster, &url, "old-client", ""));
-    assert!(is_answered(&cluster, &url, "new-client", ""));
+    assert!(!gets_response(&cluster, &url, "old-client", ""));
+    assert!(gets_response(&cluster, &url, "new-client", ""));
 
-    assert_eq!(load.failures(), [""; 0], "on the way to the new CA");
-    assert_eq!(cluster.term().await, term, "there was no election");
+    assert_eq!(load.failures(), [""; 0], "writes failed during CA rotation");
+    assert_eq!(cluster.term().await, term, "there was an election");
     let record = load.stop().await;
     println!("{} writes, none failed", record.acknowledged());
     cluster.verify(&record).await;
@@ -69,7 +69,7 @@ async fn restart(cluster: &mut TestCluster, load: &Load, node: usize, flags: &st
     let mut others = cluster.endpoints();
     others.remove(node);
     load.move_to(&others).await;
-    cluster.process(node).stop(STEP_TIMEOUT).expect("it stops");
+    cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     cluster.add_flags(node, flags);
     cluster.start_node(node).await;
     load.move_to(&cluster.endpoints()).await;

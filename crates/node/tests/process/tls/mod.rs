@@ -20,14 +20,14 @@ use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
 use crate::harness::certificates::{Ca, SOURCE, expire, for_servers};
 
 /// Whether `curl` gets a response. `cert` names its client certificate, or is empty.
-fn is_answered(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
+fn gets_response(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
     curl.args(["--cacert", "ca.pem", &format!("{url}/version")]).args(options.split_whitespace());
     if !cert.is_empty() {
         curl.args(["--cert", &format!("{cert}.pem"), "--key", &format!("{cert}.key")]);
     }
-    let output = curl.output().expect("curl can be started: make deps");
+    let output = curl.output().expect("run curl (see `make deps`)");
     let error = String::from_utf8_lossy(&output.stderr);
     // These exit codes indicate a bug in the test: a bad option, port, timeout or file.
     assert!(!matches!(output.status.code(), Some(2 | 7 | 28 | 58 | 59 | 77)), "{error}");
@@ -41,22 +41,22 @@ fn client_url(cluster: &TestCluster) -> String {
 
 fn client_tls(directory: &Path, cert: &str) -> Tls {
     let [cert, key] = ["pem", "key"].map(|ending| directory.join(cert).with_extension(ending));
-    Tls::load(TlsConfig::mutual(cert, key, directory.join("ca.pem"))).expect("the files are valid")
+    Tls::load(TlsConfig::mutual(cert, key, directory.join("ca.pem"))).expect("load TLS files")
 }
 
 /// Opens a connection to the first node, and makes one request on it.
 async fn connect(cluster: &TestCluster, tls: &Tls) -> ClientStream {
-    let socket = TcpStream::connect(cluster.tls_endpoint(0)).await.expect("it listens");
-    socket.set_nodelay(true).expect("it is open");
+    let socket = TcpStream::connect(cluster.tls_endpoint(0)).await.expect("connect to node");
+    socket.set_nodelay(true).expect("set TCP_NODELAY");
     let stream = tls.connect(Socket::Left(socket), &cluster.ip(), "http/1.1").await;
-    let mut stream = stream.expect("the handshake succeeds");
+    let mut stream = stream.expect("TLS handshake");
     request_version(&mut stream).await;
     stream
 }
 
 async fn request_version(stream: &mut ClientStream) {
-    stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("it is open");
-    while stream.read_u8().await.expect("it is answered") != b'}' {}
+    stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("write to socket");
+    while stream.read_u8().await.expect("read response") != b'}' {}
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,19 +111,22 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         ] {
             for version in ["--tlsv1.3", "--tls-max 1.2"] {
                 let found = (
-                    is_answered(&cluster, &clients, cert, version),
-                    is_answered(&cluster, &peers, cert, &format!("{version} {peer_options}")),
+                    gets_response(&cluster, &clients, cert, version),
+                    gets_response(&cluster, &peers, cert, &format!("{version} {peer_options}")),
                 );
                 assert_eq!(found, (as_client, as_peer), "{program:?}: {cert:?} {version}");
             }
         }
         for url in [clients, peers].map(|url| url.replace("https", "http")) {
             for options in ["--http1.1", "--http2-prior-knowledge"] {
-                assert!(!is_answered(&cluster, &url, "", options), "a plain client");
+                assert!(
+                    !gets_response(&cluster, &url, "", options),
+                    "a plaintext client was served"
+                );
             }
         }
         let plain_port = format!("https://{}", cluster.endpoints()[0]);
-        assert!(!is_answered(&cluster, &plain_port, "client", ""));
+        assert!(!gets_response(&cluster, &plain_port, "client", ""));
     }
 }
 
@@ -150,8 +153,8 @@ async fn flags_limit_names_versions_and_cipher_suites() {
         cluster.start_all().await;
         let is_for_peers = flags.starts_with("--peer");
         let url = if is_for_peers { cluster.tls_peer_url(0) } else { client_url(&cluster) };
-        assert!(is_answered(&cluster, &url, accepted.0, accepted.1), "{flags}");
-        assert!(!is_answered(&cluster, &url, rejected.0, rejected.1), "{flags}");
+        assert!(gets_response(&cluster, &url, accepted.0, accepted.1), "{flags}");
+        assert!(!gets_response(&cluster, &url, rejected.0, rejected.1), "{flags}");
     }
 }
 
@@ -168,7 +171,7 @@ async fn a_member_gets_no_data_until_its_certificate_is_right() {
             _ => ca.revoke(&["node2"]),
         }
         (0..3).for_each(|node| cluster.add_flags(node, "--peer-crl-file=@/crl.pem"));
-        cluster.start().expect("the nodes start");
+        cluster.start().expect("start nodes");
         let load = Load::start("tls", &cluster.endpoints()[..2], 1);
         load.wait_for_writes(10).await;
         let record = load.stop().await;
@@ -193,8 +196,9 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
     let tls = client_tls(cluster.directory(), "client");
     let mut kept = connect(&cluster, &tls).await;
     let mut stolen = connect(&cluster, &client_tls(cluster.directory(), "stolen")).await;
-    let server_cert =
-        |stream: &ClientStream| stream.get_ref().1.peer_certificates().expect("one")[0].clone();
+    let server_cert = |stream: &ClientStream| {
+        stream.get_ref().1.peer_certificates().expect("server certificate")[0].clone()
+    };
 
     for why in ["it is not the key of", "only valid from", "no certificate in PEM"] {
         match why {
@@ -210,8 +214,8 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
     // The certificate is still broken.
     ca.revoke(&["stolen"]);
     let end = timeout(STEP_TIMEOUT, stolen.read_to_end(&mut Vec::new())).await;
-    assert!(end.is_ok(), "the connection with the revoked certificate is closed");
-    assert!(!is_answered(&cluster, &client_url(&cluster), "stolen", ""));
+    assert!(end.is_ok(), "the connection with a revoked certificate stayed open");
+    assert!(!gets_response(&cluster, &client_url(&cluster), "stolen", ""));
 
     cluster.issue_for(&ca, 0);
     cluster.wait_for_log_lines(0, &["reloaded TLS files", "node0.pem"], 2).await;
@@ -220,7 +224,7 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
 
     cluster.issue_for(&Ca::new(cluster.directory(), "other-ca"), 0);
     cluster.wait_for_log(0, &["peers would reject it", "unknown authority"]).await;
-    assert!(is_answered(&cluster, &cluster.tls_peer_url(0), "client", ""));
+    assert!(gets_response(&cluster, &cluster.tls_peer_url(0), "client", ""));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,18 +238,18 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
     let mut sockets = Vec::new();
     for address in [cluster.tls_endpoint(0), cluster.peer_url(0).replace("http://", "")] {
         for bytes in beginnings.repeat(25) {
-            let mut socket = TcpStream::connect(&address).await.expect("it listens");
-            socket.write_all(bytes).await.expect("it is open");
+            let mut socket = TcpStream::connect(&address).await.expect("connect to node");
+            socket.write_all(bytes).await.expect("write to socket");
             sockets.push(socket);
         }
     }
-    assert!(is_answered(&cluster, &client_url(&cluster), "client", ""));
+    assert!(gets_response(&cluster, &client_url(&cluster), "client", ""));
     for socket in &mut sockets {
         assert!(timeout(STEP_TIMEOUT, socket.read_to_end(&mut Vec::new())).await.is_ok());
     }
     cluster.wait_for_log(0, &["rejected connection on peer endpoint"]).await;
     assert!(cluster.metric(0, "balsa_tls_handshakes_failed_total").await > 100.0);
-    assert!(cluster.log(0).matches("rejected connection").count() < 50, "the log is not flooded");
+    assert!(cluster.log(0).matches("rejected connection").count() < 50, "the log was flooded");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,9 +261,9 @@ async fn a_flood_of_the_peer_port_takes_few_descriptors_and_keeps_no_member_out(
     let (address, mut sockets) = (cluster.peer_url(0).replace("http://", ""), Vec::new());
     for _ in 0..4 {
         for _ in 0..100 {
-            sockets.push(TcpStream::connect(&address).await.expect("it listens"));
+            sockets.push(TcpStream::connect(&address).await.expect("connect to node"));
         }
-        assert!(is_answered(&cluster, &cluster.tls_peer_url(0), "node0", ""));
+        assert!(gets_response(&cluster, &cluster.tls_peer_url(0), "node0", ""));
     }
     assert!(cluster.metric(0, "process_open_fds").await < before + 100.0);
 }
@@ -270,8 +274,8 @@ async fn members_make_their_own_certificates() {
     cluster.use_https();
     cluster.start_all().await;
     let trusting = |node| format!("--cacert {node}/fixtures/client/cert.pem");
-    assert!(is_answered(&cluster, &client_url(&cluster), "", &trusting("n1")));
-    assert!(!is_answered(&cluster, &client_url(&cluster), "", &trusting("n2")));
+    assert!(gets_response(&cluster, &client_url(&cluster), "", &trusting("n1")));
+    assert!(!gets_response(&cluster, &client_url(&cluster), "", &trusting("n2")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,11 +286,11 @@ async fn intermediate_cas_work_over_ipv6_and_unix_sockets() {
         intermediate.issue(name, &["::1", "localhost"]);
     }
     for file in ["server.pem", "chained.pem"] {
-        let own = std::fs::read_to_string(cluster.directory().join(file)).expect("it was written");
+        let own = std::fs::read_to_string(cluster.directory().join(file)).expect("read file");
         intermediate.write(file, own + &intermediate.pem());
     }
     let free = std::net::TcpListener::bind("[::1]:0").and_then(|socket| socket.local_addr());
-    let url = format!("https://{}", free.expect("the machine has IPv6"));
+    let url = format!("https://{}", free.expect("bind an IPv6 port"));
     let urls = format!("http://{},{url},unixs://@/socket", cluster.endpoints()[0]);
     cluster.add_flags(
         0,
@@ -294,7 +298,7 @@ async fn intermediate_cas_work_over_ipv6_and_unix_sockets() {
     );
     cluster.start_all().await;
     for (url, options) in [(&*url, ""), ("https://localhost", "--unix-socket socket")] {
-        assert!(is_answered(&cluster, url, "chained", options));
-        assert!(!is_answered(&cluster, url, "unchained", options));
+        assert!(gets_response(&cluster, url, "chained", options));
+        assert!(!gets_response(&cluster, url, "unchained", options));
     }
 }

@@ -32,13 +32,13 @@ const NEW_FLAGS: [&str; 3] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_of_the_previous_version_is_read() {
     let here = Path::new(HERE);
-    let expected = fs::read_to_string(here.join("previous.txt")).expect("it exists");
-    let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("it is set"));
+    let expected = fs::read_to_string(here.join("previous.txt")).expect("read file");
+    let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("read PATH"));
     for flags in [&[][..], &["--state-in-memory"]] {
         let mut cluster = TestCluster::unstarted(1, flags, &[]);
         let archive = here.join("previous.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
-        cluster.start().expect("the node starts");
+        cluster.start().expect("start node");
         cluster.wait_for_log(0, &["ready to serve client requests"]).await;
         let mut read = Command::new(here.join("sample"));
         read.arg("read").env("PATH", &path).env("ETCDCTL_ENDPOINTS", &cluster.endpoints()[0]);
@@ -49,14 +49,14 @@ async fn a_data_directory_of_the_previous_version_is_read() {
 
 /// The current binary with a version limit stands in for the previous one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_under_load_is_upgraded_and_taken_back() {
+async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
     let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
     upgrade_and_take_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the previous version, which takes as long as a first build; run by `make test-long`"]
-async fn a_cluster_of_the_previous_program_is_upgraded_and_taken_back() {
+async fn a_cluster_of_the_previous_binary_is_upgraded_and_rolled_back() {
     upgrade_and_take_back(Release { program: previous_balsa(), flags: Vec::new() }).await;
 }
 
@@ -114,7 +114,7 @@ async fn replace(
     others.remove(node);
     load.move_to(&others).await;
     let (term, failed) = (cluster.term().await, load.failed());
-    let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("the node stops");
+    let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     assert!(ended.success(), "{ended}");
     write_large_values(cluster, cluster.others(node)[0], MISSED.0).await;
     load.wait_for_more_writes(MISSED.1).await;
@@ -124,17 +124,22 @@ async fn replace(
     spec.args.retain(|flag| !from.flags.contains(flag));
     spec.args.extend(to.flags.clone());
     cluster.start_node(node).await;
-    assert!(cluster.metric(node, INSTALLED).await > 0.0, "it has caught up without a snapshot");
+    assert!(cluster.metric(node, INSTALLED).await > 0.0, "the node caught up without a snapshot");
     load.move_to(&cluster.endpoints()).await;
     load.wait_for_more_writes(1_000).await;
     if cluster.term().await == term {
-        assert_eq!(load.failed(), failed, "without a change of leader: {:?}", load.failures());
+        assert_eq!(
+            load.failed(),
+            failed,
+            "writes failed without a leader change: {:?}",
+            load.failures()
+        );
     }
 }
 
 async fn hand_over_to(cluster: &mut TestCluster, node: usize) {
     let (leader, id) = (cluster.wait_leader().await, cluster.id(node).await);
-    cluster.connection(leader).move_leader(id, STEP_TIMEOUT).await.expect("it takes over");
+    cluster.connection(leader).move_leader(id, STEP_TIMEOUT).await.expect("transfer leadership");
 }
 
 async fn wait_for_cluster_version(cluster: &mut TestCluster, node: usize, version: u32) {
@@ -142,7 +147,7 @@ async fn wait_for_cluster_version(cluster: &mut TestCluster, node: usize, versio
 }
 
 fn output_of(command: &mut Command) -> String {
-    let output = command.output().expect("the program can be started");
+    let output = command.output().expect("run command");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("it is text")
+    String::from_utf8(output.stdout).expect("output is UTF-8")
 }

@@ -29,7 +29,7 @@ const MAX_TIME: Duration = Duration::from_millis(400);
 async fn many_writes_at_once_take_few_round_trips() {
     let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &[]).await;
-    cluster.kill().expect("all nodes can be killed");
+    cluster.kill().expect("kill all nodes");
     let mut proxies = Vec::new();
     for node in 0..cluster.size() {
         let (advertised, own) = move_peer_port(&mut cluster.process(node).spec_mut().args);
@@ -40,7 +40,7 @@ async fn many_writes_at_once_take_few_round_trips() {
 
     let mut connection = cluster.connection(leader);
     let began = Instant::now();
-    connection.put(put(0), CALL_TIMEOUT).await.expect("the leader writes");
+    connection.put(put(0), CALL_TIMEOUT).await.expect("write to the leader");
     let single = began.elapsed();
 
     let began = Instant::now();
@@ -50,7 +50,7 @@ async fn many_writes_at_once_take_few_round_trips() {
         proposals.spawn(async move { connection.put(put(number), CALL_TIMEOUT).await });
     }
     for proposal in proposals.join_all().await {
-        proposal.expect("the leader writes");
+        proposal.expect("write to the leader");
     }
     let all = began.elapsed();
     println!(

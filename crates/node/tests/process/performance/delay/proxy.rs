@@ -11,10 +11,10 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 /// The maximum size of a relayed chunk.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum number of chunks in flight on one connection.
-const MAX_PIECES: usize = 4096;
+const MAX_CHUNKS: usize = 4096;
 
 /// A running proxy. It stops when it is dropped.
 pub struct Proxy(JoinHandle<()>);
@@ -22,11 +22,11 @@ pub struct Proxy(JoinHandle<()>);
 impl Proxy {
     /// Accepts connections on `from` and relays them to `to`.
     pub async fn start(from: SocketAddr, to: SocketAddr, one_way: Duration) -> Proxy {
-        let listener = TcpListener::bind(from).await.expect("the address is free");
+        let listener = TcpListener::bind(from).await.expect("bind address");
         Proxy(tokio::spawn(async move {
             let mut relays = JoinSet::new();
             loop {
-                let (incoming, _) = listener.accept().await.expect("connections can be taken");
+                let (incoming, _) = listener.accept().await.expect("accept connection");
                 relays.spawn(relay(incoming, to, one_way));
                 while relays.try_join_next().is_some() {}
             }
@@ -44,7 +44,7 @@ impl Drop for Proxy {
 async fn relay(incoming: TcpStream, to: SocketAddr, one_way: Duration) {
     let Ok(outgoing) = TcpStream::connect(to).await else { return };
     for stream in [&incoming, &outgoing] {
-        stream.set_nodelay(true).expect("a socket that is open can be set");
+        stream.set_nodelay(true).expect("set TCP_NODELAY");
     }
     let ((incoming_read, incoming_write), (outgoing_read, outgoing_write)) =
         (incoming.into_split(), outgoing.into_split());
@@ -56,20 +56,20 @@ async fn relay(incoming: TcpStream, to: SocketAddr, one_way: Duration) {
 
 /// Copies data in one direction, with the delay. The end of the connection is delayed, too.
 async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, one_way: Duration) {
-    let (sender, mut pieces) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_PIECES);
+    let (sender, mut chunks) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_CHUNKS);
     let read = async move {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
-            let piece = (Instant::now() + one_way, buffer[..length].to_vec());
-            if sender.send(piece).await.is_err() {
+            let chunk = (Instant::now() + one_way, buffer[..length].to_vec());
+            if sender.send(chunk).await.is_err() {
                 return;
             }
         }
     };
     let write = async move {
-        while let Some((due, piece)) = pieces.recv().await {
+        while let Some((due, chunk)) = chunks.recv().await {
             tokio::time::sleep_until(due).await;
-            if to.write_all(&piece).await.is_err() {
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }

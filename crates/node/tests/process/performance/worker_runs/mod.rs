@@ -33,19 +33,19 @@ async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     for number in 0..WARM_UP {
-        connection.put(put(number), CALL_TIMEOUT).await.expect("the leader writes");
+        connection.put(put(number), CALL_TIMEOUT).await.expect("write to the leader");
     }
     let mut trace = Trace::open(&cluster, leader);
     let mut writes = Vec::new();
     for number in WARM_UP..WARM_UP + WRITES {
         let sent = now_us();
-        connection.put(put(number), CALL_TIMEOUT).await.expect("the leader writes");
-        let answered = now_us();
-        writes.push(Write { sent, answered, runs: runs_until_applied(&mut trace, sent).await });
+        connection.put(put(number), CALL_TIMEOUT).await.expect("write to the leader");
+        let responded = now_us();
+        writes.push(Write { sent, responded, runs: runs_until_applied(&mut trace, sent).await });
     }
-    writes.sort_by_key(|write| write.answered - write.sent);
+    writes.sort_by_key(|write| write.responded - write.sent);
     let median = &writes[WRITES / 2];
-    println!("{}", Picture { sent: median.sent, answered: median.answered, runs: &median.runs });
+    println!("{}", Picture { sent: median.sent, responded: median.responded, runs: &median.runs });
 
     let single = writes.iter().filter(|write| write.has_one_sync_per_node()).count();
     let overlapping = writes.iter().filter(|write| write.syncs_overlap()).count();
@@ -60,7 +60,7 @@ async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
 /// A write, with all worker runs until every node has applied it. Times are in Unix microseconds.
 struct Write {
     sent: u64,
-    answered: u64,
+    responded: u64,
     runs: Vec<Run>,
 }
 
@@ -103,6 +103,6 @@ fn put(number: usize) -> PutRequest {
 }
 
 fn now_us() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970");
-    u64::try_from(since.as_micros()).expect("it is before the year 500000")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is after the epoch");
+    u64::try_from(since.as_micros()).expect("time fits in u64")
 }

@@ -14,14 +14,14 @@ pub struct Picture<'a> {
     /// When the client sent the write, in Unix microseconds.
     pub sent: u64,
     /// When the client received the response.
-    pub answered: u64,
+    pub responded: u64,
     /// The worker runs, sorted by start time.
     pub runs: &'a [Run],
 }
 
 impl fmt::Display for Picture<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let end = self.runs.iter().map(|run| run.end).fold(self.answered, u64::max);
+        let end = self.runs.iter().map(|run| run.end).fold(self.responded, u64::max);
         writeln!(f, "    begin   takes  hand-off  (µs)")?;
         for run in self.runs {
             let begin = run.begin - self.sent;
@@ -35,9 +35,9 @@ impl fmt::Display for Picture<'_> {
             let bar = bar(run.begin - self.sent, run.end - self.sent, end - self.sent);
             writeln!(f, "{begin:9}{takes:8}{hand_off:>10}  {who:17} {bar}  {}", output_of(run))?;
         }
-        let answered = self.answered - self.sent;
-        let bar = bar(0, answered, end - self.sent);
-        writeln!(f, "{:9}{answered:8}{:10}  {:17} {bar}", 0, "", "client's call")
+        let responded = self.responded - self.sent;
+        let bar = bar(0, responded, end - self.sent);
+        writeln!(f, "{:9}{responded:8}{:10}  {:17} {bar}", 0, "", "client's call")
     }
 }
 
@@ -73,7 +73,7 @@ fn output_of(run: &Run) -> String {
         (run.writes, "write"),
         (run.frames, "frame"),
         (run.apply, "item"),
-        (run.answers, "answer"),
+        (run.responses, "answer"),
     ];
     let mut words: Vec<String> = outputs
         .into_iter()

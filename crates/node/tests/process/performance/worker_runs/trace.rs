@@ -27,7 +27,7 @@ pub struct Run {
     /// The number of completions in its output.
     pub completions: u64,
     /// The number of client responses in its output.
-    pub answers: u64,
+    pub responses: u64,
 }
 
 impl Run {
@@ -55,7 +55,7 @@ impl Trace {
         let nodes = [vec![leader], cluster.others(leader)].concat();
         let open = |node: usize| {
             let path = cluster.directory().join(format!("n{}.log", node + 1));
-            let file = File::open(&path).expect("each node has a log");
+            let file = File::open(&path).expect("open node log");
             Log { file, rest: String::new(), runs: Vec::new() }
         };
         Trace { logs: nodes.into_iter().map(open).collect() }
@@ -75,7 +75,7 @@ impl Trace {
 
 impl Log {
     fn read_on(&mut self, node: usize) {
-        self.file.read_to_string(&mut self.rest).expect("a log can be read and is text");
+        self.file.read_to_string(&mut self.rest).expect("read node log");
         let whole = self.rest.rfind('\n').map_or(0, |end| end + 1);
         let lines: String = self.rest.drain(..whole).collect();
         self.runs.extend(lines.lines().filter_map(|line| parse_run(node, line)));
@@ -84,7 +84,7 @@ impl Log {
 
 /// The run that a line describes; `None` for other lines.
 fn parse_run(node: usize, line: &str) -> Option<Run> {
-    let event: Value = serde_json::from_str(line).expect("each line of a log is JSON");
+    let event: Value = serde_json::from_str(line).expect("parse log line as JSON");
     // The log calls a run of a worker a turn.
     if event["msg"] != "turn" {
         return None;
@@ -100,6 +100,6 @@ fn parse_run(node: usize, line: &str) -> Option<Run> {
         frames: number("frames"),
         apply: number("apply"),
         completions: number("completions"),
-        answers: number("answers"),
+        responses: number("answers"),
     })
 }
