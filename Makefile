@@ -66,7 +66,7 @@ run: ## Build and start a single node on etcd's ports, with its data in ./defaul
 	exec $(TARGET_DIR)/debug/balsa
 
 test: ## Run the tests that need no RocksDB, Go or network
-	@scripts/test "tests that need RocksDB, etcd or namespaces, and slow ones (make test-all)" --locked
+	@scripts/test "tests that need RocksDB, etcd or namespaces" --locked
 
 deps: ## Install the system packages for the full build with apt, or list them when not root
 	@scripts/deps
@@ -81,7 +81,10 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 test-all: test test-full ## Run all tests except the long ones
 
 test-full: deps announce $(TARGET_DIR)/etcd/etcd
-	@scripts/test "libraries that do not use RocksDB (make test)" $(FULL)
+	@scripts/test "the libraries without RocksDB, which make test covers" $(FULL)
+	@# The planted bugs that take many seeds to find, with the simulator of `make test`.
+	cargo test --locked --test it -- --ignored mutations:: | tee $(TARGET_DIR)/planted-bugs.txt
+	@grep -q '^test mutations::' $(TARGET_DIR)/planted-bugs.txt
 
 test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine
 	cargo test $(FULL) --tests --no-fail-fast -- --ignored --test-threads=1 --nocapture

@@ -28,6 +28,11 @@ impl BugSearch {
         BugSearch { mutation, property: mutation.property, seeds, jobs }
     }
 
+    /// The seed that [`find_bug`] would report, without its second search.
+    pub fn first_seed(self) -> Option<u64> {
+        first_finding(self, !self.is_about_liveness()).map(|finding| finding.seed)
+    }
+
     /// Whether the bug violates only liveness.
     fn is_about_liveness(&self) -> bool {
         self.property == LIVENESS

@@ -33,7 +33,11 @@ fn invalid_flags_are_reported_in_one_line() {
         (&["--nome", "a"][..], 2, "flag provided but not defined: -nome"),
         (&["serve"], 2, "\"serve\" is not a valid flag"),
         (&["--name"], 2, "flag needs an argument: -name"),
-        (&["--election-timeout", "100"], 1, "--election-timeout \"100\": it must be 5 times"),
+        (
+            &["--election-timeout", "100"],
+            1,
+            "--election-timeout \"100\": it must be at least 5 times",
+        ),
         (&["--cert-file", "a.pem"], 1, "--cert-file and --key-file must both be set"),
         (&["--auth-token=jwt,pub-key=a"], 1, "a: No such file"),
         (&["--listen-peer-urls", "https://127.0.0.1:1"], 1, "it needs --peer-cert-file"),

@@ -128,7 +128,7 @@ async fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
     let mut second = dev(directory.path(), ip, &["--nodes=1", "--data-dir", &data]);
     assert_eq!(second.ended().await.code(), Some(1));
     let process = first.child().id();
-    let words = format!("/data already (process {process}); stop it, or start this one");
+    let words = format!("/data (process {process}); stop it, or start this one");
     assert!(second.log().contains(&words), "{}", second.log());
 
     // A cluster in another directory still conflicts on the ports.

@@ -131,7 +131,7 @@ async fn a_missing_collector_fails_no_write() {
 
     let collector = Collector::start(address);
     cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
-    cluster.wait_for_log(0, &["takes traces again"]).await;
+    cluster.wait_for_log(0, &["export of traces recovered"]).await;
     assert_eq!(cluster.log(0).matches("traces are lost").count(), 1);
     let name = "etcd_debugging_mvcc_current_revision";
     let revision = number_data_point::Value::AsDouble(cluster.metric(0, name).await);

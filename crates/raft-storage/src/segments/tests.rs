@@ -120,11 +120,14 @@ fn zeroed(old: &[u8]) -> Vec<u8> {
     vec![0; old.len()]
 }
 
+/// The optimized build of `make test-all` corrupts every byte, and the quick one every seventh.
+const BYTE_STEP: u64 = if cfg!(debug_assertions) { 7 } else { 1 };
+
 #[test]
 fn a_log_with_a_marker_is_never_shorter_after_damage() {
     let files = written(ENTRIES, true);
     assert!(segments(&files).len() > 2, "the log has several segments");
-    for (step, damaged) in [(1, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
+    for (step, damaged) in [(BYTE_STEP, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
         let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
         assert_eq!(shorter, 0, "the marker shows that the last group was synced");
         assert!(whole > 0 && rejected > 100, "whole {whole}, rejected {rejected}");
@@ -148,9 +151,9 @@ fn a_log_without_an_intact_marker_is_never_shorter_after_damage() {
 fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most() {
     let files = written(ENTRIES, false);
     files.remove("progress").unwrap();
-    for (step, damaged) in [(1, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
+    for (step, damaged) in [(BYTE_STEP, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
         let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
-        let parts_of_frame = SECTOR / step;
+        let parts_of_frame = SECTOR.div_ceil(step);
         assert!((1..=parts_of_frame).contains(&shorter), "only within the last frame: {shorter}");
         assert!(whole + rejected > 100, "whole {whole}, rejected {rejected}");
     }

@@ -7,8 +7,10 @@ use testkit::repository::{self, Source};
 /// The attributes that make an exception.
 const KINDS: &[&str] = &["allow(", "expect(", "ignore"];
 
-/// The required suffix of every `#[ignore]` reason.
+/// The required suffix of an `#[ignore]` reason.
 const LONG_TEST: &str = "run by `make test-long`";
+/// The same for the one file whose ignored tests the Makefile adds to `make test-all`.
+const SLOW_TEST: (&str, &str) = ("crates/sim/tests/it/mutations.rs", "run by `make test-all`");
 
 /// An attribute that makes an exception.
 #[derive(Debug, PartialEq, Eq)]
@@ -109,7 +111,9 @@ fn exceptions(source: &Source) -> Vec<Exception> {
 }
 
 fn is_wrongly_ignored(exception: &Exception) -> bool {
-    exception.kind == "ignore" && !exception.attribute.contains(&format!("{LONG_TEST}\""))
+    let (file, slow) = SLOW_TEST;
+    let suffix = if exception.place.starts_with(file) { slow } else { LONG_TEST };
+    exception.kind == "ignore" && !exception.attribute.contains(&format!("{suffix}\""))
 }
 
 /// Whether the attribute is of this kind, directly or in `cfg_attr`.

@@ -457,7 +457,7 @@ fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
 fn the_random_events_cover_everything() {
     let mut missing = vec![
         "Persist(Write",
-        "op: Hard state",
+        "op: HardState",
         "op: Append",
         "op: Purge",
         "op: Install",
