@@ -17,7 +17,7 @@ BINARIES := --locked --package balsa-node --package balsa-cli
 FULL := $(BINARIES) --package balsa-bench --package balsa-raft-storage --release \
 	--features balsa-node/rocksdb,balsa-cli/etcd-tests
 # All code, for clippy and rustdoc.
-EVERYTHING := --locked --features balsa-node/rocksdb,balsa-cli/etcd-tests
+EVERYTHING := --locked --workspace --features balsa-node/rocksdb,balsa-cli/etcd-tests
 
 ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
@@ -104,7 +104,7 @@ check: fmt-check clippy doc-check rules deny ## Everything that must hold before
 
 # With a prebuilt RocksDB, this reuses the libraries of the full build.
 sim: SELECTION := $(if $(ROCKSDB_LIB_DIR),$(FULL),--locked --release)
-sim: SIM := $(TARGET_DIR)/release/sim
+sim: SIM := $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR) )$(TARGET_DIR)/release/sim
 sim: ## Simulate SEEDS (200) clusters from FIRST_SEED (1) for five minutes each, then model-check small ones
 	cargo build $(SELECTION) --package balsa-sim --bin sim
 	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
@@ -159,6 +159,7 @@ fmt-check:
 
 # All code; then the binaries without test support; then the library without the server.
 clippy:
+	@scripts/deps check
 	cargo clippy $(EVERYTHING) --all-targets -- -D warnings
 	cargo clippy $(BINARIES) -- -D warnings
 	cargo clippy --locked --package balsa-examples -- -D warnings

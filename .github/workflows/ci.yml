@@ -29,10 +29,6 @@ jobs:
       - uses: ./.github/actions/setup
         with: {packages: true, rocksdb: true}
       - run: make check
-      - name: Lint the Rust client of `make compat`, which needs protoc
-        run: |
-          sudo apt-get update -q && sudo apt-get install -qy protobuf-compiler libprotobuf-dev
-          cargo clippy --locked --package balsa-compat -- -D warnings
 
   # Installs nothing but Rust: `make test` must work for anybody.
   test:
@@ -70,7 +66,7 @@ jobs:
           echo "version=$version" >>"$GITHUB_OUTPUT"
       - uses: ./.github/actions/setup
         with: {toolchain: "${{ steps.msrv.outputs.version }}", packages: true, rocksdb: true}
-      - run: cargo check --locked --features balsa-node/rocksdb
+      - run: cargo check --locked --workspace --features balsa-node/rocksdb
 
   # Unlike `make check`, this includes security advisories, which need the network.
   deny:

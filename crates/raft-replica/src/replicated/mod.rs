@@ -358,7 +358,15 @@ impl<S: Replicated> Builder<S> {
         let machine = Machine::new(initial_state, opened.bootstrap());
         let (state, records) = (machine.reader(), Arc::new(machine.reader()));
         let started = opened.run(machine, records, || Ok(BTreeMap::new())).await?;
-        tracing::info!(name = started.settings().name, report = ?started.report, "node opened");
+        let (settings, node, report) = (started.settings(), &started.node.handle, &started.report);
+        tracing::info!(
+            name = settings.name,
+            member = format!("{:x}", node.member),
+            cluster = format!("{:x}", node.cluster),
+            data_dir = %settings.data_dir.display(),
+            ?report,
+            "node opened"
+        );
         let running = started.listen(None).await?;
         Ok(ReplicatedNode { running, state, max_command_bytes })
     }

@@ -51,7 +51,7 @@ async fn no_call_is_lost_when_many_threads_add_input() {
                 .collect();
             for caller in callers {
                 let joined = tokio::task::spawn_blocking(move || caller.join()).await;
-                joined.expect("it is waited for").expect("each call completed");
+                joined.expect("join the caller").expect("each call completed");
             }
             assert_eq!(node.texts().len(), 400 / clients * clients, "{threads:?}");
             assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");

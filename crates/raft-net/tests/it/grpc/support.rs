@@ -146,7 +146,7 @@ impl TestNode {
                     }
                 }
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                    panic!("{} waited in vain for {what}", self.id())
+                    panic!("{} timed out waiting for {what}", self.id())
                 }
             }
         }
@@ -220,7 +220,7 @@ pub fn connect(one: &TestNode, two: &TestNode) {
 pub fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + MAX_WAIT;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::yield_now();
     }
 }
