@@ -61,7 +61,8 @@ help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
 run: ## Build and start a single node on etcd's ports, with its data in ./default.balsa
-	cargo build $(BINARIES)
+	@# Selecting binaries instead of packages gives the dependencies the features of `make test`.
+	cargo build --locked --bin balsa --bin kvctl
 	@echo "To try it, in another terminal: $(TARGET_DIR)/debug/kvctl put greeting hello"
 	exec $(TARGET_DIR)/debug/balsa
 
