@@ -156,7 +156,7 @@ impl Drop for AnonymousCall {
 #[derive(Clone)]
 struct Admitted(Option<Arc<AnonymousCall>>);
 
-/// Issues and verifies tokens, and checks each call against [`RULES`].
+/// Issues and verifies tokens, and checks which methods a caller may use.
 pub struct Authenticator {
     client: Client,
     /// `None` for simple tokens.

@@ -197,6 +197,8 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     let quota = Some(256 << 10);
     let node = builder(&directory, &disk).quota_bytes(quota).start().await.unwrap();
     let client = node.client();
+    // The quota applies from the first check on.
+    until_noticed(&client, 1 << 30).await;
     let mut keys = 0;
     let rejected = loop {
         match client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await {
@@ -207,7 +209,14 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     };
     assert_eq!(rejected, Error::Request(KvError::NoSpace));
     assert!(keys > 8, "{keys} keys are a small part of the quota");
-    until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
+    // Between two checks, puts are charged an estimate that is a little too high. So the first
+    // rejection may come one put early, without an alarm.
+    until("the alarm is active", async || {
+        keys += i32::from(client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await.is_ok());
+        assert!(keys < 64, "the quota was exceeded");
+        alarms(&client).await == [own_alarm(&client)]
+    })
+    .await;
     assert_eq!(client.status().quota_bytes, quota);
     for key in 0..keys {
         assert!(client.delete(format!("k{key:03}")).await.expect("delete under an alarm"));
