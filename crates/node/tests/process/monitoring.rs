@@ -11,7 +11,7 @@ use bench::client::http_get;
 use proto::etcdserverpb::RangeRequest;
 use tonic::Status;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
 
 /// Metrics that the dashboard needs and no alert uses.
 const DASHBOARD: [&str; 13] = [
@@ -111,6 +111,8 @@ const ALERTS: [Alert; 12] = [
 /// one window. A briefly slow disk does not matter.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
+    // Some alerts are about latency.
+    let _alone = run_alone();
     let mut cluster = TestCluster::start(3, &["--metrics", "extensive"]).await;
     cluster.wait_leader().await;
     let load = Load::start("watched", &cluster.endpoints(), 3);

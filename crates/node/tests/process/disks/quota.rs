@@ -140,6 +140,10 @@ async fn a_defragmentation_does_not_disturb_writes() {
     while !connection.alarms(CALL_TIMEOUT).await.expect("list alarms").is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    // Each member also rejects puts locally, until its own next check of the quota.
+    for node in 0..3 {
+        until_put_error_is(&cluster, node, None).await;
+    }
     let load = Load::start("beside", &cluster.endpoints(), 8);
     load.wait_for_writes(500).await;
     for node in 0..3 {
