@@ -1,7 +1,7 @@
 //! Membership changes.
 //!
 //! Any node accepts a membership change and forwards it to the leader over the peer port. The
-//! leader checks changes against the [rules](crate::membership::rules) one at a time, since two
+//! leader checks changes against the [rules] one at a time, since two
 //! changes may each be allowed but not both. It then proposes the change and responds once it is
 //! committed. Each change adds or removes at most one vote, so none needs joint consensus.
 //!
