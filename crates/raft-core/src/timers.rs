@@ -32,7 +32,8 @@ pub(crate) struct ElectionTimer {
 }
 
 impl Raft {
-    /// When to deliver the next [`Event::Wakeup`](crate::Event::Wakeup), or [`Time::NEVER`] if no timer is set.
+    /// When to deliver the next [`Event::Wakeup`](crate::Event::Wakeup), or [`Time::NEVER`] if no
+    /// timer is set.
     ///
     /// There are no ticks: each role knows its next deadline, and timers fire only in `Wakeup`.
     /// After a process pause, the caller can therefore drain its inbox before the node draws any
