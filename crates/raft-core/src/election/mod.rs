@@ -170,11 +170,19 @@ impl Raft {
         };
         let membership = self.electorate();
         let won = membership.has_quorum(|id| campaign.votes.get(&id) == Some(&true));
-        let lost = !membership.can_agree_without(|id| campaign.votes.get(&id) == Some(&false));
+        let rejects = |id: NodeId| campaign.votes.get(&id) == Some(&false);
+        let lost = !membership.can_agree_without(rejects);
+        // Only the former leader's vote is missing, and no other candidate has a majority either.
+        let is_missing = |id: &NodeId| !campaign.votes.contains_key(id);
+        let is_split = self.election.gone_leader.is_some_and(|gone| {
+            membership.all_voters().filter(is_missing).eq([gone.leader])
+                && !membership.has_quorum(rejects)
+        });
         match (won, is_candidate) {
             (true, true) => self.become_leader(fx),
             (true, false) => self.campaign(false, fx),
             (false, _) if lost => self.become_follower(None, fx),
+            (false, true) if is_split => self.retry_soon_if_leader_gone(),
             (false, _) => {}
         }
     }
