@@ -95,8 +95,10 @@ impl LogWorker {
         }
         while let Some(bound) = inbox.purge_bounds.pop_front() {
             self.purge_bound.raise(bound);
-            self.unflushed_bytes = 0;
-            self.is_flush_requested = false;
+            // A snapshot raises the bound too, but the state may not have been flushed for it.
+            if std::mem::take(&mut self.is_flush_requested) {
+                self.unflushed_bytes = 0;
+            }
         }
         self.write_waiting(inbox, out)
     }

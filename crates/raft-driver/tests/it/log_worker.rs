@@ -189,6 +189,10 @@ fn the_state_is_flushed_when_the_log_exceeds_its_limit() {
 
     (1..=2).for_each(|index| run_worker(&mut worker, &mut out, index));
     assert_eq!(out.apply, []);
+    // A bound that comes from a snapshot does not count as a flush.
+    let mut snapshot =
+        LogInbox { purge_bounds: [PurgeBound::default()].into(), ..LogInbox::default() };
+    worker.run(&mut snapshot, &mut out).expect("run worker");
     assert_eq!(worker.size_bytes(), MAX_UNFLUSHED_BYTES);
     run_worker(&mut worker, &mut out, 3);
     assert_eq!(out.apply, [ApplyItem::Flush]);
