@@ -55,6 +55,8 @@ async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
 async fn the_only_voter_serves_reads_while_its_disk_hangs() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
+    // Reads wait for the first entry of the term.
+    handle.read_index(TIMEOUT).await.expect("the node is the leader");
     let writes = write_while_log_hangs(&node, &handle, ["hangs".to_owned()]).await;
     in_time("a read", handle.read_index(TIMEOUT)).await.expect("the node is the leader");
     node.log_faults.writes.unblock();
