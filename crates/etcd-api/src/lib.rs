@@ -31,17 +31,20 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `router` | the service or handler for each path |
-//! | `connection` | client connections, write coalescing, ping limits |
+//! | `connection` | client connections, flow control, write coalescing, ping limits |
 //! | `admission` | the checks that run before a gRPC message is read |
 //! | `service` | the gRPC services |
 //! | `access` | host and origin checks for HTTP requests |
 //! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
 //! | `pages` | health checks, version and metrics over HTTP |
+//! | `messages` | reading requests within the memory budget; encoding streams |
 //! | `options` | the server's listeners and settings |
 //! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
 //! | `metrics` | Prometheus metrics, also pushed over OTLP |
 //! | `otlp` | the OpenTelemetry collector, and tracing |
-//! | `limits` | backpressure: open requests and unread responses |
+//! | `call` | the memory that one call holds; detecting stalled clients |
+//! | `clients` | the connections, their accounts and their load |
+//! | `slow` | the log of slow requests |
 //! | `go_grpc` | grpc-go's header checks and error messages |
 //! | `convert` | from the store's responses to etcd's messages |
 //! | `status` | from errors to gRPC statuses |
@@ -51,18 +54,21 @@
 mod access;
 mod admission;
 pub mod auth;
+mod call;
+mod clients;
 mod connection;
 mod convert;
 mod discovery;
 mod gateway;
 mod go_grpc;
-mod limits;
+mod messages;
 mod metrics;
 mod options;
 mod otlp;
 mod pages;
 mod router;
 mod service;
+mod slow;
 mod status;
 mod version;
 
@@ -87,10 +93,12 @@ use router::Routers;
 
 pub use auth::{Jwt, JwtError};
 pub use discovery::{DiscoveryError, DiscoveryService};
+pub use gateway::GATEWAY_ROUTES;
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces};
 pub use raft_net::listener::Listener;
+pub use slow::Thresholds;
 pub use version::{API_VERSION, BALSA_VERSION};
 
 /// How often to call [`Metrics::upkeep`].
@@ -157,7 +165,8 @@ impl Server {
             addresses: Vec::new(),
             drain_timeout: options.drain_timeout,
         };
-        let for_clients = Arc::new(ConnectionLimit::new("client", options.max_connections()));
+        let connections = options.max_connections(client.memory_limit());
+        let for_clients = Arc::new(ConnectionLimit::new("client", connections));
         // A separate limit, so that metrics can be scraped however many clients are connected.
         let for_metrics = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
         let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
@@ -166,10 +175,15 @@ impl Server {
             (listeners.http, routers.http, &for_clients),
             (listeners.metrics, routers.metrics, &for_metrics),
         ] {
+            let handler = ConnectionHandler {
+                router,
+                options: Arc::new(options.clone()),
+                pools: Arc::new(client.pools().clone()),
+                metrics: Arc::clone(&metrics),
+                stop: server.stop.clone(),
+            };
             for listener in listeners {
-                let handler =
-                    ConnectionHandler::new(router.clone(), options, &metrics, &server.stop);
-                server.listen(listener, limit, handler).map_err(ServeError::Socket)?;
+                server.listen(listener, limit, handler.clone()).map_err(ServeError::Socket)?;
             }
         }
         if let Some((collector, interval)) = options.pushed_metrics.clone() {

@@ -3,16 +3,20 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kv_service::MemoryLimit;
 use raft_net::listener::Listener;
 
 use crate::auth::Jwt;
-use crate::limits::RequestLimits;
 use crate::otlp::Collector;
+use crate::slow::Thresholds;
 
 /// The file descriptors reserved for the node, whatever the size of its state: 512 for the state,
 /// 512 for a state that replaces it, and the rest for the log, snapshots and peers. If the
 /// process's limit is less than twice this number, half of the limit is reserved.
 const FILES_OF_NODE: usize = 1536;
+
+/// The buffers of a busy connection, in bytes.
+const CONNECTION_BYTES: u64 = 64 << 10;
 
 /// Listening sockets.
 #[derive(Debug, Default)]
@@ -32,25 +36,15 @@ pub struct Options {
     pub request_bytes: usize,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
-    /// The maximum number of open `KV` and `Lease` calls across all connections. Further calls are
-    /// rejected immediately. Keep-alive streams do not count, since they stay open.
-    pub open_requests: u64,
-    /// The maximum total size of those calls' requests, in bytes. Requests up to
-    /// [`Options::SMALL_BYTES`] are always admitted.
-    pub open_bytes: u64,
-    /// How long a client may take to send a whole `KV` or `Lease` request.
+    /// How long a client may take to send a message.
     pub sending_timeout: Duration,
-    /// A connection's `KV` and `Lease` calls are rejected while it has this many bytes of unread
-    /// responses.
-    pub unread_bytes: u64,
-    /// While all connections together have this many bytes of unread responses, `KV` and `Lease`
-    /// calls are rejected on every connection that has any.
-    pub all_unread_bytes: u64,
+    /// When a request is logged as slow.
+    pub slow_requests: Thresholds,
     /// The maximum number of client connections, not counting the metrics listeners. Further
-    /// connections wait to be accepted. `None` uses the process's file descriptor limit, minus a
-    /// reserve for the node.
+    /// connections wait to be accepted. `None` allows as many as the memory limit and the process's
+    /// file descriptor limit do, minus a reserve for the node.
     pub connections: Option<usize>,
-    /// The maximum number of concurrent requests per connection.
+    /// The maximum number of concurrent requests per connection. The memory limit may lower it.
     pub concurrent_streams: u32,
     /// The idle time after which a client is pinged. Zero disables pings.
     pub keepalive_interval: Duration,
@@ -92,29 +86,16 @@ impl Options {
     /// oversized request gets a specific error.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
-    /// Requests up to this size, in bytes, are exempt from [`Options::open_bytes`].
-    pub const SMALL_BYTES: u64 = 4096;
-
     /// The maximum number of client connections.
-    pub(super) fn max_connections(&self) -> usize {
+    pub(super) fn max_connections(&self, memory: MemoryLimit) -> usize {
         let files = || {
             let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
             let limit = limit.and_then(|limit| usize::try_from(limit).ok());
             limit.map_or(usize::MAX, |limit| limit - FILES_OF_NODE.min(limit / 2))
         };
-        self.connections.unwrap_or_else(files)
-    }
-
-    /// The limits for the `KV` and `Lease` services.
-    pub(super) fn limits(&self) -> RequestLimits {
-        RequestLimits {
-            requests: self.open_requests,
-            bytes: self.open_bytes,
-            small_bytes: Options::SMALL_BYTES,
-            send_timeout: self.sending_timeout,
-            unread_bytes: self.unread_bytes,
-            all_unread_bytes: self.all_unread_bytes,
-        }
+        let buffers =
+            usize::try_from(memory.connection_bytes() / CONNECTION_BYTES).unwrap_or(usize::MAX);
+        self.connections.unwrap_or_else(|| files().min(buffers))
     }
 
     /// The maximum size of a message, in bytes.
@@ -129,11 +110,8 @@ impl Default for Options {
         Options {
             request_bytes: 1536 * 1024,
             txn_ops: 128,
-            open_requests: 10_000,
-            open_bytes: 32 << 20,
             sending_timeout: Duration::from_secs(60),
-            unread_bytes: 64 << 20,
-            all_unread_bytes: 512 << 20,
+            slow_requests: Thresholds::default(),
             connections: None,
             concurrent_streams: u32::MAX,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),

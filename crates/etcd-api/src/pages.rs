@@ -2,15 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use axum::routing::any;
+use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use kv_service::{Client, Consistency, Error};
-use kv_statemachine::{AlarmKind, KeyRange, RangeRequest};
+use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
+use raft_core::RoleName;
+use tokio::sync::Mutex;
 
+use crate::call::Call;
 use crate::metrics::Metrics;
 use crate::version;
 
@@ -24,14 +30,47 @@ const PROMETHEUS: HeaderValue =
 pub struct Pages {
     client: Client,
     metrics: Arc<Metrics>,
+    /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
+    rendered: Arc<Mutex<(Instant, Bytes)>>,
+    /// Its size, or an estimate.
+    rendered_bytes: Arc<AtomicU64>,
+}
+
+impl Pages {
+    pub fn new(client: Client, metrics: Arc<Metrics>) -> Pages {
+        let rendered = Arc::new(Mutex::new((Instant::now(), Bytes::new())));
+        Pages { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
+    }
+
+    /// Renders the metrics on another thread. All requests that arrive meanwhile share the next
+    /// rendering.
+    async fn render(&self) -> Bytes {
+        let arrived = Instant::now();
+        let mut rendered = Arc::clone(&self.rendered).lock_owned().await;
+        if rendered.0 > arrived {
+            return rendered.1.clone();
+        }
+        let pages = self.clone();
+        let render = move || {
+            *rendered = (Instant::now(), pages.metrics.render(&pages.client).into());
+            pages.rendered_bytes.store(rendered.1.len() as u64, Ordering::Relaxed);
+            rendered.1.clone()
+        };
+        // It is cancelled only if the server stops.
+        tokio::task::spawn_blocking(render).await.unwrap_or_default()
+    }
+
+    /// The raised alarms that this member knows of.
+    async fn alarms(&self) -> Vec<Alarm> {
+        self.client.alarms(Consistency::Serializable).await.unwrap_or_default()
+    }
 }
 
 /// The query parameters, in order.
 type Parameters = Query<Vec<(String, String)>>;
 
 /// All endpoints.
-pub fn router(client: Client, metrics: Arc<Metrics>) -> Router {
-    let pages = Pages { client, metrics };
+pub fn router(pages: Pages) -> Router {
     Router::new()
         .route("/version", any(version))
         .merge(status_pages(pages.clone()))
@@ -39,8 +78,7 @@ pub fn router(client: Client, metrics: Arc<Metrics>) -> Router {
 }
 
 /// The monitoring endpoints: metrics and health checks.
-pub fn metrics_router(client: Client, metrics: Arc<Metrics>) -> Router {
-    let pages = Pages { client, metrics };
+pub fn metrics_router(pages: Pages) -> Router {
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
 }
 
@@ -56,15 +94,21 @@ async fn version(method: Method) -> Response<Body> {
     page(StatusCode::OK, JSON, version::json())
 }
 
-async fn metrics(State(pages): State<Pages>, method: Method) -> Response<Body> {
+async fn metrics(
+    State(pages): State<Pages>,
+    Extension(call): Extension<Arc<Call>>,
+    method: Method,
+) -> Response<Body> {
     if method != Method::GET && method != Method::HEAD {
         return not_allowed();
     }
-    page(StatusCode::OK, PROMETHEUS, pages.metrics.render(&pages.client))
+    let bytes = pages.rendered_bytes.load(Ordering::Relaxed);
+    call.hold(call.connection.accounts.responses.acquire(bytes).await);
+    page(StatusCode::OK, PROMETHEUS, pages.render().await)
 }
 
-fn page(status: StatusCode, kind: HeaderValue, body: String) -> Response<Body> {
-    let mut response = Response::new(Body::from(body));
+fn page(status: StatusCode, kind: HeaderValue, body: impl Into<Body>) -> Response<Body> {
+    let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
@@ -131,7 +175,7 @@ async fn check_health(
     is_serializable: bool,
     excluded: &BTreeSet<String>,
 ) -> Result<(), String> {
-    let alarms = pages.client.status().alarms;
+    let alarms = pages.alarms().await;
     if let Some(alarm) = alarms.iter().find(|alarm| !excluded.contains(&alarm.kind.to_string())) {
         return Err(match alarm.kind {
             AlarmKind::NO_SPACE | AlarmKind::CORRUPT => format!("ALARM {}", alarm.kind),
@@ -145,12 +189,11 @@ async fn check_health(
     read.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
-/// Reads one key, as a client would.
+/// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
 pub async fn read_one_key(pages: &Pages, is_serializable: bool) -> Result<(), Error> {
     let consistency =
         if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
-    let all = KeyRange::from_key(&b"\0"[..]);
-    let request = RangeRequest { limit: 1, keys_only: true, ..RangeRequest::of(all) };
+    let request = RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::single("health")) };
     pages.client.range(request, consistency).await.map(|_| ())
 }
 
@@ -286,7 +329,7 @@ impl Check {
     async fn run(self, pages: &Pages) -> Result<(), String> {
         match self {
             Check::DataCorruption => {
-                let alarms = pages.client.status().alarms;
+                let alarms = pages.alarms().await;
                 match alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
                     true => Err("alarm activated: CORRUPT".to_owned()),
                     false => Ok(()),
@@ -298,7 +341,9 @@ impl Check {
             Check::LinearizableRead => {
                 read_one_key(pages, false).await.map_err(|error| error.to_string())
             }
-            Check::NonLearner if pages.client.status().is_learner() => {
+            Check::NonLearner
+                if pages.client.replica().leadership().borrow().role == RoleName::Learner =>
+            {
                 Err("not supported for learner".to_owned())
             }
             Check::NonLearner => Ok(()),

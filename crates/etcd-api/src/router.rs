@@ -26,12 +26,12 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use tower_service::Service;
 
 use crate::access::{self, Access};
-use crate::admission::{Admission, RequestBody};
+use crate::admission::{Admission, Checks};
 use crate::auth::Authenticator;
 use crate::go_grpc::unknown_method;
-use crate::limits::RequestLimits;
 use crate::metrics::{Counted, Metrics};
 use crate::options::Options;
+use crate::pages::Pages;
 use crate::service::{
     AuthService, ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
     MonitorService, WatchService,
@@ -63,12 +63,14 @@ impl Routers {
     ) -> Routers {
         let (health, health_service) = health_reporter();
         let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
-        let services = Services {
-            router: Router::new(),
+        let context = Arc::new(context);
+        let checks = Checks {
             authenticator: Arc::clone(&authenticator),
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),
+            sending_timeout: options.sending_timeout,
         };
+        let services = Services { router: Router::new(), checks: Arc::new(checks) };
         // Responses have no size limit except that of gRPC itself.
         let (max_request_bytes, max_response_bytes) = (options.message_bytes(), i32::MAX as usize);
         let kv = KvServer::new(KvService::new(context.clone()))
@@ -93,22 +95,19 @@ impl Routers {
             .max_decoding_message_size(max_request_bytes);
         let monitor = MonitorServer::new(MonitorService::new(context))
             .max_decoding_message_size(max_request_bytes);
-        // The operator services have no limits, so they keep working under overload.
-        let services = services.add_bounded(kv, options.limits());
-        let services = services.add_bounded(lease, options.limits());
-        let services = services.add(auth).add(cluster).add(maintenance).add(monitor);
-        // Watches have their own limits; see `kv_statemachine::limits`. A request that waits for a
-        // lock uses a watch.
+        let services =
+            services.add(kv).add(lease).add(auth).add(cluster).add(maintenance).add(monitor);
         let services = services.add(watch).add(lock).add(election).add(health_service);
         let grpc = with_reflection(services).router;
         let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
         let grpc = grpc.fallback_service(fallback.clone());
-        let mut http = pages::router(client.clone(), Arc::clone(metrics));
+        let pages = Pages::new(client.clone(), Arc::clone(metrics));
+        let mut http = pages::router(pages.clone());
         if options.has_gateway {
             http = http.merge(gateway::router(
                 grpc.clone(),
                 Some(authenticator),
-                metrics.open_requests(),
+                Arc::clone(metrics),
                 options,
             ));
         }
@@ -119,7 +118,7 @@ impl Routers {
         let http = http
             .fallback_service(fallback.clone())
             .layer(from_fn_with_state(Arc::new(access), access::check));
-        let monitoring = pages::metrics_router(client.clone(), Arc::clone(metrics));
+        let monitoring = pages::metrics_router(pages);
         Routers {
             all: grpc.clone().fallback_service(http.clone()),
             grpc,
@@ -133,32 +132,14 @@ impl Routers {
 /// Collects gRPC services, each routed by its name.
 struct Services {
     router: Router,
-    authenticator: Arc<Authenticator>,
-    metrics: Arc<Metrics>,
-    message_bytes: usize,
+    checks: Arc<Checks>,
 }
 
 impl Services {
-    fn add<S: GrpcService>(self, service: S) -> Services {
-        let admission = self.admission(service);
-        self.route(admission)
-    }
-
-    /// Adds a service with limits on open requests.
-    fn add_bounded<S: GrpcService>(self, service: S, limits: RequestLimits) -> Services {
-        let admission = self.admission(service);
-        let admission = admission.with_limits(self.metrics.open_requests(), limits);
-        self.route(admission)
-    }
-
-    fn admission<S>(&self, service: S) -> Admission<S> {
-        let authenticator = Arc::clone(&self.authenticator);
-        Admission::new(service, authenticator, self.message_bytes, self.metrics.client_bytes())
-    }
-
-    fn route<S: GrpcService>(self, admission: Admission<S>) -> Services {
+    fn add<S: GrpcService>(self, inner: S) -> Services {
         let path = format!("/{}/{{*method}}", S::NAME);
-        let counted = Counted::new(admission, Arc::clone(&self.metrics));
+        let admission = Admission { inner, checks: Arc::clone(&self.checks) };
+        let counted = Counted::new(admission, Arc::clone(&self.checks.metrics));
         Services { router: self.router.route_service(&path, counted), ..self }
     }
 }
@@ -166,7 +147,7 @@ impl Services {
 /// A generated gRPC service.
 trait GrpcService:
     Service<
-        Request<RequestBody>,
+        Request<Body>,
         Response = Response<tonic::body::Body>,
         Error = Infallible,
         Future: Send + 'static,
@@ -180,7 +161,7 @@ trait GrpcService:
 
 impl<S> GrpcService for S where
     S: Service<
-            Request<RequestBody>,
+            Request<Body>,
             Response = Response<tonic::body::Body>,
             Error = Infallible,
             Future: Send + 'static,

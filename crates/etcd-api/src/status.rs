@@ -42,7 +42,7 @@ pub fn stopped() -> Status {
     of_error(Error::Stopped)
 }
 
-/// The status for a request over the limits.
+/// The status for a call for which there is no memory.
 pub fn too_many_requests() -> Status {
     of_error(Error::TooManyRequests)
 }
@@ -55,6 +55,19 @@ pub fn deadline_exceeded() -> Status {
 /// The status for a request whose body arrives too slowly.
 pub fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("timed out receiving the request; send it again")
+}
+
+/// The status for a request with so many fields that it can never be decoded within the memory limit.
+pub fn too_many_fields() -> Status {
+    Status::invalid_argument(format!(
+        "{}: it has too many operations for this member's memory limit",
+        Error::TooLarge
+    ))
+}
+
+/// The status for a message of a stream that exceeds 2 GiB.
+pub fn too_large_for_grpc() -> Status {
+    Status::resource_exhausted("the response exceeds the size limit of gRPC")
 }
 
 /// The status for an anonymous call that exceeds its size limit.
@@ -73,7 +86,9 @@ pub fn code(error: &Error) -> Code {
         Error::Request(error) => kv_code(*error),
         Error::TooLarge => Code::InvalidArgument,
         // gRPC uses this code for responses over a client's size limit.
-        Error::ResponseTooLarge { .. } => Code::ResourceExhausted,
+        Error::ResponseTooLarge { .. } | Error::ReadTooLarge { .. } | Error::EventsTooLarge => {
+            Code::ResourceExhausted
+        }
         // etcd has no code for them.
         Error::TooManyRequests | Error::TransferTimedOut | Error::LockLost | Error::NotElected => {
             Code::Unknown

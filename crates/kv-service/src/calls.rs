@@ -66,16 +66,8 @@ pub enum LeaseReply {
     },
     /// There is no such lease.
     NotFound,
-    /// The lease has a long TTL, so it is renewed through the log. It has not been renewed yet: the
-    /// requester must propose the entry.
-    RenewByLog {
-        /// The granted TTL, in seconds.
-        ttl_seconds: i64,
-        /// The index of the entry that granted it.
-        granted_at: Index,
-    },
-    /// Nothing was done: the node is not the leader or was too slow, or the lease is about to
-    /// expire.
+    /// Nothing is confirmed: the node is not the leader or was too slow, or the lease is about to
+    /// end.
     Retry,
 }
 
@@ -225,23 +217,17 @@ fn lease_reply_to_wire(reply: &LeaseReply) -> wire::leases_reply::Lease {
             wire::leases_reply::Lease { ttl: ttl_seconds, remaining_ms, ..handled }
         }
         LeaseReply::NotFound => handled,
-        LeaseReply::RenewByLog { ttl_seconds, granted_at } => {
-            wire::leases_reply::Lease { ttl: ttl_seconds, granted: granted_at.0, ..handled }
-        }
         LeaseReply::Retry => wire::leases_reply::Lease::default(),
     }
 }
 
 fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseReply {
-    let wire::leases_reply::Lease { handled, ttl, remaining_ms, granted } = *reply;
-    match (handled, ttl, granted) {
-        (false, ..) => LeaseReply::Retry,
-        (true, ..=0, _) => LeaseReply::NotFound,
-        (true, ttl_seconds, 0) => {
+    let wire::leases_reply::Lease { handled, ttl, remaining_ms } = *reply;
+    match (handled, ttl) {
+        (false, _) => LeaseReply::Retry,
+        (true, ..=0) => LeaseReply::NotFound,
+        (true, ttl_seconds) => {
             LeaseReply::Remaining { ttl_seconds, remaining: Duration::from_millis(remaining_ms) }
-        }
-        (true, ttl_seconds, granted) => {
-            LeaseReply::RenewByLog { ttl_seconds, granted_at: Index(granted) }
         }
     }
 }
@@ -261,7 +247,6 @@ mod tests {
             LeaseReply::Remaining { ttl_seconds: 5, remaining },
             LeaseReply::Remaining { ttl_seconds: 5, remaining: Duration::ZERO },
             LeaseReply::NotFound,
-            LeaseReply::RenewByLog { ttl_seconds: 90, granted_at: Index(3) },
             LeaseReply::Retry,
         ] {
             assert_eq!(lease_reply_from_wire(&lease_reply_to_wire(&reply)), reply);

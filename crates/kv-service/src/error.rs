@@ -5,6 +5,7 @@ use kv_statemachine::{KvError, ReadError};
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_net::ChangeRejection;
 use raft_replica::{CallError, lacks_leader};
+use raft_storage::StorageError;
 
 /// Why a request failed. The messages are those of etcd where etcd has one, because clients match
 /// on them.
@@ -25,6 +26,22 @@ pub enum Error {
         /// The revision of the store after the write.
         revision: i64,
     },
+    /// The response to a read can never fit in this member's memory for responses.
+    #[error(
+        "the response would take more than {limit} bytes, which is the most that this member's \
+         memory limit allows: use pagination (a limit) or RangeStream"
+    )]
+    ReadTooLarge {
+        /// The size of the largest response, in bytes. Each key counts an extra 128 bytes.
+        limit: u64,
+    },
+    /// A watch has ended, because its events of one revision can never fit in this member's memory
+    /// for responses.
+    #[error(
+        "the events of one revision exceed what this member's memory limit allows: read the keys \
+         again with pagination or RangeStream, and watch from there"
+    )]
+    EventsTooLarge,
     /// The node is at its limit of requests. Nothing was done; retry later.
     #[error("etcdserver: too many requests")]
     TooManyRequests,
@@ -96,6 +113,12 @@ impl From<AuthError> for Error {
     }
 }
 
+impl From<StorageError> for Error {
+    fn from(error: StorageError) -> Error {
+        Error::Storage(error.to_string())
+    }
+}
+
 impl From<ReadError> for Error {
     fn from(error: ReadError) -> Error {
         match error {
@@ -108,7 +131,7 @@ impl From<ReadError> for Error {
 }
 
 impl From<CallError> for Error {
-    /// A request without a leader was retried until its timeout, so this is a timeout.
+    /// A request without a leader was retried until its timeout, so that is a timeout.
     fn from(error: CallError) -> Error {
         let error = match error {
             error if lacks_leader(error) => return Error::TimedOut,

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `service` | start and stop |
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
+//! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the disk space monitor |
 //! | `space` | the disk reserve, and the limiter that rejects puts before the disk is full |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes and status |
@@ -19,6 +20,7 @@ mod background;
 mod calls;
 mod client;
 mod error;
+mod memory;
 mod peer_service;
 mod service;
 mod space;
@@ -29,14 +31,16 @@ pub use client::{
     Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, NodeStatus, Watch,
 };
 pub use error::Error;
+pub use memory::MemoryLimit;
 pub use service::{KvService, KvSettings};
 pub use space::Disk;
 
 /// What a server needs beyond the ordinary calls of a [`Client`]: acting for a remote caller,
-/// splitting a request into steps to limit large ones, and many watchers on one stream.
+/// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Identity, LockKey, NodeWatchStream, Permit, PreparedOperation, PreparedRange,
-        ReadSize, StreamItem, keys_below, network,
+        Auditor, Identity, LockKey, NodeWatchStream, Renewals, Served, StreamItem, keys_below,
+        network,
     };
+    pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }

@@ -1,6 +1,7 @@
 //! Starts the key-value store on a node whose log and state are open, and stops it.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::{KvStateMachine, MemberAttributes, Reply};
@@ -11,6 +12,7 @@ use crate::background::corruption::CorruptionChecks;
 use crate::background::space::SpaceMonitor;
 use crate::background::{compact_automatically, publish};
 use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
+use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
 use crate::space::Disk;
 
@@ -29,6 +31,8 @@ pub struct KvSettings {
     pub auth: AuthSettings,
     /// When the members compare their data.
     pub corruption_checks: CorruptionChecks,
+    /// How much memory the process may use.
+    pub memory_limit: MemoryLimit,
 }
 
 /// A running key-value store with its background jobs. Dropping it ends it immediately, as in a
@@ -47,13 +51,22 @@ impl KvService {
     /// See [`StartError`].
     pub async fn start(
         mut opened: Opened,
-        machine: KvStateMachine,
+        mut machine: KvStateMachine,
         store: Arc<dyn StateStore>,
         disk: Option<Disk>,
         settings: KvSettings,
     ) -> Result<KvService, StartError> {
-        let KvSettings { client_urls, limits, quota, auto_compaction, auth, corruption_checks } =
-            settings;
+        let KvSettings {
+            client_urls,
+            limits,
+            quota,
+            auto_compaction,
+            auth,
+            corruption_checks,
+            memory_limit,
+        } = settings;
+        let began = Instant::now();
+        machine.set_clock(move || began.elapsed());
         opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);
@@ -72,7 +85,7 @@ impl KvService {
         let started = opened.run(machine, records, member_names).await?;
         log_start(&started, &client_urls, revision, keys);
 
-        let settings = ClientSettings { limits, quota, auth, election_timeout };
+        let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
         let (client, lease_queue) = Client::new(&started.node, reader, store, settings);
         let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
 
@@ -84,6 +97,8 @@ impl KvService {
             runtime.spawn(compact_automatically(client.clone(), setting));
         }
         runtime.spawn(SpaceMonitor::new(client.clone(), Arc::clone(&node.observer), disk).run());
+        // The embedding program's requests must not delay the background jobs.
+        let client = client.with_accounts(Arc::new(client.pools().accounts()), 1);
         Ok(KvService { client, node })
     }
 

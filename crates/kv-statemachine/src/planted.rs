@@ -42,6 +42,11 @@ pub enum Bug {
     ChecksOnlyOuterTxn,
     /// A command is applied although its user has got a new password since the login.
     AcceptsOldAuthRevision,
+    /// A leader confirms a renewal only once it has applied all committed entries.
+    RenewalWaitsForApply,
+    /// A leader confirms a renewal from its applied state alone, although the lease's expiry is
+    /// committed.
+    IgnoresUnappliedEntries,
 }
 
 impl Bug {
@@ -59,6 +64,8 @@ impl Bug {
         Bug::ChecksOnlyBeforeProposing,
         Bug::ChecksOnlyOuterTxn,
         Bug::AcceptsOldAuthRevision,
+        Bug::RenewalWaitsForApply,
+        Bug::IgnoresUnappliedEntries,
     ];
 
     /// Its name on a command line.
@@ -76,6 +83,8 @@ impl Bug {
             Bug::ChecksOnlyBeforeProposing => "checks-only-before-proposing",
             Bug::ChecksOnlyOuterTxn => "checks-only-outer-txn",
             Bug::AcceptsOldAuthRevision => "accepts-old-auth-revision",
+            Bug::RenewalWaitsForApply => "renewal-waits-for-apply",
+            Bug::IgnoresUnappliedEntries => "ignores-unapplied-entries",
         }
     }
 
@@ -94,6 +103,8 @@ impl Bug {
             Bug::ChecksOnlyBeforeProposing => 56,
             Bug::ChecksOnlyOuterTxn => 57,
             Bug::AcceptsOldAuthRevision => 58,
+            Bug::RenewalWaitsForApply => 59,
+            Bug::IgnoresUnappliedEntries => 60,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kv_service::{
     AuthSettings, ClientLimits, CorruptionChecks, Disk, Inconsistent, KvService, KvSettings,
-    find_inconsistency,
+    MemoryLimit, find_inconsistency,
 };
 use kv_statemachine::KvStateMachine;
 use kv_statemachine::background::AutoCompaction;
@@ -31,7 +31,7 @@ use crate::node::Node;
 /// flags of the `balsa` binary; each flag has a method here.
 pub struct NodeBuilder {
     pub(crate) replica: Builder,
-    kv: KvSettings,
+    pub(crate) kv: KvSettings,
     etcd_data_dir: Option<PathBuf>,
     disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
     pub(crate) in_memory: bool,
@@ -174,6 +174,14 @@ impl NodeBuilder {
         self
     }
 
+    /// How much memory the node may use. The default is the limit of the process's cgroup, or the
+    /// machine's memory; a program that embeds a node should leave it only a part of that. A state
+    /// in memory is not included.
+    pub fn memory_limit(mut self, limit: MemoryLimit) -> NodeBuilder {
+        self.kv.memory_limit = limit;
+        self
+    }
+
     /// How much history is kept. `None`, the default, keeps all of it until a client compacts. The
     /// leader's setting applies, so use the same on all members.
     pub fn auto_compaction(mut self, setting: Option<AutoCompaction>) -> NodeBuilder {
@@ -248,11 +256,11 @@ impl NodeBuilder {
         let opened = replica.open().await?;
 
         let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
-        let (seed, bootstrap) = (opened.seed, opened.bootstrap());
+        let (seed, bootstrap, memory) = (opened.seed, opened.bootstrap(), kv.memory_limit);
         let open = move || {
             let store = match store {
                 Some(store) => store,
-                None => open_store(&data_dir, &owner, seed, in_memory)?,
+                None => open_store(&data_dir, &owner, seed, memory, in_memory)?,
             };
             let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
             Ok::<_, StorageError>((store, machine))
@@ -295,11 +303,12 @@ pub(crate) fn open_store(
     data_dir: &Path,
     owner: &Owner,
     seed: u64,
+    memory: MemoryLimit,
     in_memory: bool,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     #[cfg(feature = "rocksdb")]
     if !in_memory {
-        return open_rocksdb(data_dir, owner, seed, &KvStateMachine::KEYSPACES);
+        return open_rocksdb(data_dir, owner, seed, memory);
     }
     Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
 }
@@ -309,7 +318,7 @@ fn open_rocksdb(
     data_dir: &Path,
     owner: &Owner,
     seed: u64,
-    spaces: &[&str],
+    memory: MemoryLimit,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     use raft_storage::rocksdb::{RocksConfig, RocksState};
 
@@ -319,7 +328,9 @@ fn open_rocksdb(
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
     let directory = directory::state_dir(data_dir);
-    let buffer = config.options.write_buffer_bytes as u64;
+    let cache = memory.cache_bytes().min(config.options.block_cache_bytes as u64);
+    config.options.block_cache_bytes = cache as usize;
+    let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
     // The state directory may not exist yet.
     config.options.write_buffer_bytes =
         directory::scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
@@ -327,5 +338,5 @@ fn open_rocksdb(
     // write and every point read looks there.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned()];
     config.options.compactions_wait_for_space = true;
-    Ok(Arc::new(RocksState::open(&directory, spaces, config)?))
+    Ok(Arc::new(RocksState::open(&directory, &KvStateMachine::KEYSPACES, config)?))
 }

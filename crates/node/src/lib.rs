@@ -33,7 +33,7 @@ pub use bytes::Bytes;
 pub use kv_service::{
     AuthSettings, Backup, Client, ClientLimits, Consistency, CorruptionChecks, ElectionObserver,
     Error, FormatVersions, Header, HeldLease, HeldLock, Inconsistent, LeaseCounts, LeaseTime,
-    NodeStatus, Watch,
+    MemoryLimit, NodeStatus, Watch,
 };
 pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 pub use kv_statemachine::background::AutoCompaction;

@@ -99,7 +99,8 @@ impl NodeBuilder {
         let (path, file) = source.open()?;
 
         let restore = directory::Restore::begin(data_dir)?;
-        let store = open_store(&restore.temporary(), &owner, seed, self.in_memory)?;
+        let store =
+            open_store(&restore.temporary(), &owner, seed, self.kv.memory_limit, self.in_memory)?;
         store.keep_compactions_within(u64::MAX)?;
         let membership = owner.bootstrap.membership.clone();
         let Imported { mut machine, keys_of_missing_leases } =

@@ -8,12 +8,24 @@
 //!   term          entry 7 is of the leader's term      commit index = 7
 //! ```
 
+use crate::entry::Entry;
 use crate::leader::Leader;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, NodeId};
 
 impl Raft {
+    /// The index of the last entry that this node knows to be committed.
+    pub fn commit_index(&self) -> Index {
+        self.commit
+    }
+
+    /// The committed entries after `index` that are in memory, in order. A leader keeps all entries
+    /// that it has not applied, except for those from before its start.
+    pub fn committed_after(&self, index: Index) -> impl Iterator<Item = &Entry> {
+        self.log.cache().cached(index.next(), self.commit)
+    }
+
     /// Advances a leader's commit index to the highest entry of its own term that a majority of
     /// each voter set has on disk.
     pub(crate) fn advance_commit(&mut self) {

@@ -67,6 +67,13 @@ pub struct Limits {
     pub catch_up_bytes: u64,
 }
 
+impl Limits {
+    /// The bytes of entries that a follower holds in memory before it applies backpressure.
+    pub(crate) fn unapplied_bytes(&self) -> u64 {
+        self.cached_bytes.saturating_add(self.pending_bytes)
+    }
+}
+
 impl Default for Limits {
     fn default() -> Limits {
         Limits {

@@ -55,6 +55,10 @@ pub enum Event {
     },
     /// Replicate these commands, in this order.
     Propose(Vec<Proposal>),
+    /// Like [`Event::Propose`], for small commands that must get through while ordinary ones are
+    /// rejected. They may exceed [`Limits::pending_bytes`](crate::Limits::pending_bytes) by as much
+    /// as a follower still accepts.
+    ProposeUrgent(Vec<Proposal>),
     /// Get the index at which a linearizable read may be served.
     Read(Ticket),
     /// Change the membership.
@@ -173,7 +177,7 @@ impl fmt::Display for Event {
         match self {
             Event::Wakeup => f.write_str("Wakeup"),
             Event::Message { message, .. } => write!(f, "Message {message}"),
-            Event::Propose(proposals) => {
+            Event::Propose(proposals) | Event::ProposeUrgent(proposals) => {
                 f.write_str("Propose")?;
                 proposals
                     .iter()

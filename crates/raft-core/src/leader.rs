@@ -139,9 +139,9 @@ impl Raft {
         }
     }
 
-    /// Appends a batch of commands as one write. Commands beyond the limit on pending bytes are
-    /// rejected.
-    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, fx: &mut Effects) {
+    /// Appends a batch of commands as one write. Commands that would raise the pending bytes above
+    /// `limit` are rejected.
+    pub(crate) fn on_propose(&mut self, proposals: Vec<Proposal>, limit: u64, fx: &mut Effects) {
         let reason = match &self.role {
             Role::Leader(_) if self.transfer.is_some() => Some(Rejection::Transferring),
             Role::Leader(_) => None,
@@ -151,7 +151,7 @@ impl Raft {
             proposals.iter().for_each(|proposal| self.reject(proposal.ticket, reason, fx));
             return;
         }
-        let accepted = self.count_admissible(&proposals);
+        let accepted = self.count_admissible(&proposals, limit);
         let term = self.hard_state.term;
         let mut index = self.log.last_index();
         let mut entries = Vec::with_capacity(accepted);
@@ -172,12 +172,12 @@ impl Raft {
 
     /// How many of the proposals fit within the limit on pending bytes. At least one does if
     /// nothing is pending.
-    fn count_admissible(&self, proposals: &[Proposal]) -> usize {
+    fn count_admissible(&self, proposals: &[Proposal], limit: u64) -> usize {
         let Role::Leader(leader) = &self.role else { return 0 };
         let mut pending = leader.pending_bytes;
         let fits = |proposal: &Proposal| {
             let size = proposal.payload.len() as u64 + Entry::OVERHEAD;
-            let fits = pending == 0 || pending + size <= self.config.limits.pending_bytes;
+            let fits = pending == 0 || pending + size <= limit;
             pending += size;
             fits
         };

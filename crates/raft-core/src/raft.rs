@@ -104,7 +104,12 @@ impl Raft {
             Event::Message { incarnation, message } => {
                 self.on_message(incarnation, message, effects);
             }
-            Event::Propose(proposals) => self.on_propose(proposals, effects),
+            Event::Propose(proposals) => {
+                self.on_propose(proposals, self.config.limits.pending_bytes, effects);
+            }
+            Event::ProposeUrgent(proposals) => {
+                self.on_propose(proposals, self.config.limits.unapplied_bytes(), effects);
+            }
             Event::Read(ticket) => self.on_read(ticket, effects),
             Event::ChangeMembership { ticket, change } => {
                 self.on_change_membership(ticket, &change, effects);

@@ -19,15 +19,20 @@
 //! A write is forwarded only once, since the leader may have accepted a write that seems lost. The
 //! write names a term, and only that term's leader accepts it. If an entry of a later term is
 //! applied first, the write will never be applied, and the caller may safely retry.
+//!
+//! # Without the state machine
+//!
+//! This worker responds to [`RequestBody::ReadLog`] and [`RequestBody::Commit`] itself, so they
+//! work while the apply worker is stalled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{
     Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
-    NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step, StopReason,
-    Term, Ticket, Time,
+    NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step,
+    StopReason, Term, Ticket, Time,
 };
 use raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
@@ -35,7 +40,8 @@ use raft_net::{
 
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use crate::request::{
-    Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Response, Unknown, Waiter,
+    Done, LogTail, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Response,
+    Unknown, Waiter,
 };
 
 /// Owns the core, and the requests that wait for it.
@@ -54,6 +60,8 @@ pub struct RaftWorker {
     /// The last entry that the apply worker has reported as applied.
     applied: Index,
     requests: PendingRequests,
+    /// The [`PendingRequest::Commit`]s that are in the log, in its order.
+    committing: VecDeque<(Position, Ticket)>,
     forwards: ReceivedForwards,
     storage_ids: StorageIds,
     /// The newest heartbeat round that was sent, and its term.
@@ -85,6 +93,7 @@ impl RaftWorker {
             membership,
             applied,
             requests: PendingRequests::default(),
+            committing: VecDeque::new(),
             forwards: ReceivedForwards::default(),
             storage_ids,
             newest_round: (hard_state.term, Round::default()),
@@ -139,6 +148,7 @@ impl RaftWorker {
             self.step(now, Event::Wakeup, out);
             self.core_wakeup = self.raft.next_wakeup();
         }
+        self.respond_to_committed(out);
     }
 
     /// Fails all clients waiting here, because the node is stopping. The apply worker fails its
@@ -150,8 +160,12 @@ impl RaftWorker {
         }
         for request in self.requests.take_all() {
             let (waiter, error) = match request {
-                PendingRequest::Read(waiter) => (waiter, stopping),
-                PendingRequest::Entry(waiter) | PendingRequest::Transfer(waiter) => {
+                PendingRequest::Read(waiter) | PendingRequest::ReadLog(waiter, _) => {
+                    (waiter, stopping)
+                }
+                PendingRequest::Entry(waiter)
+                | PendingRequest::Commit(waiter)
+                | PendingRequest::Transfer(waiter) => {
                     (waiter, RequestError::Unknown(Unknown::Stopping))
                 }
                 PendingRequest::Forwarded(..) | PendingRequest::StorageIds => continue,
@@ -278,6 +292,11 @@ impl RaftWorker {
                 RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
                     Some(NotDone::TooLarge)
                 }
+                RequestBody::Commit { payloads, .. }
+                    if payloads.iter().any(|payload| payload.len() > MAX_COMMAND_BYTES) =>
+                {
+                    Some(NotDone::TooLarge)
+                }
                 _ => None,
             };
             if let Some(why) = rejection {
@@ -297,6 +316,22 @@ impl RaftWorker {
                 RequestBody::Read => {
                     self.requests.add(ticket, PendingRequest::Read(client));
                     self.step(now, Event::Read(ticket), out);
+                }
+                RequestBody::ReadLog { after } => {
+                    self.requests.add(ticket, PendingRequest::ReadLog(client, after));
+                    self.step(now, Event::Read(ticket), out);
+                }
+                RequestBody::Commit { format, payloads } => {
+                    // The core accepts a prefix of the batch, so only the last reply matters.
+                    let last = payloads.len().saturating_sub(1);
+                    let proposal = |(number, payload)| {
+                        let ticket =
+                            if number == last { ticket } else { self.requests.next_ticket() };
+                        Proposal { ticket, format, payload, request: None }
+                    };
+                    let urgent = payloads.into_iter().enumerate().map(proposal).collect();
+                    self.requests.add(ticket, PendingRequest::Commit(client));
+                    self.step(now, Event::ProposeUrgent(urgent), out);
                 }
                 RequestBody::ChangeMembership(change) => {
                     // Earlier requests are proposed first.
@@ -336,6 +371,23 @@ impl RaftWorker {
         out.outgoing.frames.push((leader, Frame::new(body)));
     }
 
+    /// Responds to the commit requests whose entries are committed. If the term has ended, another
+    /// leader may have replaced them, so the request is left to its deadline.
+    fn respond_to_committed<R>(&mut self, out: &mut Output<R>) {
+        while let Some(&(position, ticket)) = self.committing.front() {
+            let is_same_term = position.term == self.term;
+            if is_same_term && position.index > self.raft.commit_index() {
+                return;
+            }
+            self.committing.pop_front();
+            if is_same_term && let Some(PendingRequest::Commit(client)) = self.requests.take(ticket)
+            {
+                self.requests.remove_deadline(ticket);
+                out.outgoing.responses.push(client.respond(Ok(Done::Committed(position))));
+            }
+        }
+    }
+
     /// Fails the requests whose deadline has passed.
     fn expire<R>(&mut self, now: Time, out: &mut Output<R>) {
         while let Some(ticket) = self.requests.take_expired(now) {
@@ -344,12 +396,14 @@ impl RaftWorker {
                     out.apply.push(ApplyItem::Expired(ticket));
                     continue;
                 }
-                Some(PendingRequest::Read(client)) => {
+                Some(PendingRequest::Read(client) | PendingRequest::ReadLog(client, _)) => {
                     (client, RequestError::NotDone(NotDone::TimedOut))
                 }
-                Some(PendingRequest::Entry(client) | PendingRequest::Transfer(client)) => {
-                    (client, RequestError::Unknown(Unknown::TimedOut))
-                }
+                Some(
+                    PendingRequest::Entry(client)
+                    | PendingRequest::Commit(client)
+                    | PendingRequest::Transfer(client),
+                ) => (client, RequestError::Unknown(Unknown::TimedOut)),
                 Some(PendingRequest::Forwarded(..) | PendingRequest::StorageIds) => {
                     panic!("only requests of this node's clients have deadlines");
                 }
@@ -454,6 +508,22 @@ impl RaftWorker {
             ) => {
                 self.respond_to_client(client, reply, out);
             }
+            Some(PendingRequest::ReadLog(client, after)) => {
+                let Reply::ReadAt(read_index) = reply else {
+                    return self.respond_to_client(client, reply, out);
+                };
+                let entries = self.raft.committed_after(after.max(self.applied)).cloned().collect();
+                let tail = LogTail { read_index, entries };
+                self.requests.remove_deadline(ticket);
+                out.outgoing.responses.push(client.respond(Ok(Done::Log(tail))));
+            }
+            Some(PendingRequest::Commit(client)) => {
+                let Reply::Accepted(position) = reply else {
+                    return self.respond_to_client(client, reply, out);
+                };
+                self.requests.add(ticket, PendingRequest::Commit(client));
+                self.committing.push_back((position, ticket));
+            }
             Some(PendingRequest::Forwarded(peer, request)) => {
                 respond_to_peer(peer, request, &reply, out)
             }
@@ -538,6 +608,10 @@ enum PendingRequest {
     Entry(Waiter),
     /// A client's read, which needs an index.
     Read(Waiter),
+    /// A client's read of the committed entries after an index.
+    ReadLog(Waiter, Index),
+    /// A client's commands, until they are committed.
+    Commit(Waiter),
     /// A client's leadership transfer.
     Transfer(Waiter),
     /// A write that a peer forwarded.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use raft_core::{Change, Index, NodeId, Position, Rejection, Ticket, Time};
+use raft_core::{Change, Entry, Index, NodeId, Position, Rejection, Ticket, Time};
 
 use crate::config::DriverLimits;
 
@@ -42,6 +42,20 @@ pub enum RequestBody {
     /// A linearizable read: respond once the state machine has applied all writes acknowledged
     /// before this request. The caller then reads the state machine directly.
     Read,
+    /// Like [`RequestBody::Read`], but does not wait for the state machine. Responds with the
+    /// committed entries that the caller must take into account in addition to the state.
+    ReadLog {
+        /// The caller already knows the entries up to this index.
+        after: Index,
+    },
+    /// Replicate small commands, and respond as soon as all are committed, without waiting for the
+    /// state machine. Only the leader accepts this. After an error, some of them may be committed.
+    Commit {
+        /// The version of the payloads' encoding.
+        format: u8,
+        /// The commands. With none, the request times out.
+        payloads: Vec<Bytes>,
+    },
     /// Change the membership. Only the leader accepts this.
     ChangeMembership(Change),
     /// Transfer leadership to this voter. With `None`, the leader chooses the reachable voter that
@@ -55,9 +69,17 @@ impl RequestBody {
         match self {
             RequestBody::Write { payload, .. } => payload.len() as u64,
             RequestBody::Read
+            | RequestBody::ReadLog { .. }
+            | RequestBody::Commit { .. }
             | RequestBody::ChangeMembership(_)
             | RequestBody::TransferLeadership(_) => 0,
         }
+    }
+
+    /// Whether the request must work while the state machine is stalled and the queues are full.
+    /// The caller limits the number of such requests.
+    fn is_urgent(&self) -> bool {
+        matches!(self, RequestBody::ReadLog { .. } | RequestBody::Commit { .. })
     }
 }
 
@@ -82,10 +104,24 @@ pub enum Done<R> {
     },
     /// The state machine may be read now. It has applied all entries up to this index.
     Readable(Index),
+    /// The response to [`RequestBody::ReadLog`].
+    Log(LogTail),
+    /// The commands are durable on a majority. This is the entry of the last one.
+    Committed(Position),
     /// The membership change is committed.
     Changed(Position),
     /// Leadership was transferred. This is the new leader.
     Transferred(NodeId),
+}
+
+/// The end of the committed log, which the state machine may not have applied yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogTail {
+    /// Every write that was acknowledged before the request has at most this index.
+    pub read_index: Index,
+    /// Consecutive committed entries. Those that are no longer in memory are missing at the front,
+    /// and on a follower the last ones may be missing too.
+    pub entries: Vec<Entry>,
 }
 
 /// Why a request failed. The variant tells the caller whether a retry is safe.
@@ -192,7 +228,8 @@ impl<C> PendingCalls<C> {
     }
 
     /// Admits a request. A command larger than the limit is admitted if nothing else is pending,
-    /// since otherwise it never would be.
+    /// since otherwise it never would be. [`RequestBody::ReadLog`] and [`RequestBody::Commit`] are
+    /// always admitted.
     ///
     /// # Errors
     ///
@@ -210,7 +247,7 @@ impl<C> PendingCalls<C> {
         let (requests, bytes) = (self.count(), body.bytes());
         let fits =
             requests < self.max_requests && self.bytes.saturating_add(bytes) <= self.max_bytes;
-        if !fits && requests > 0 {
+        if !fits && requests > 0 && !body.is_urgent() {
             return Err(TooManyRequests { requests, bytes: self.bytes });
         }
         let before = self.calls.insert(call, (caller, bytes));
@@ -257,6 +294,9 @@ mod tests {
         assert_eq!(pending.admit(CallId(2), &write(1), "second"), Ok(()));
         let rejected = TooManyRequests { requests: 2, bytes: 2 };
         assert_eq!(pending.admit(CallId(3), &RequestBody::Read, "third"), Err(rejected));
+        let urgent = RequestBody::ReadLog { after: Index::ZERO };
+        assert_eq!(pending.admit(CallId(9), &urgent, "urgent"), Ok(()));
+        assert_eq!(pending.complete(CallId(9)), Some("urgent"));
         assert_eq!(pending.complete(CallId(1)), Some("first"));
         assert_eq!(pending.complete(CallId(1)), None, "it was completed before");
         assert_eq!(pending.complete(CallId(3)), None, "it was rejected");

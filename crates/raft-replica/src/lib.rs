@@ -51,8 +51,8 @@ pub use node::{
     lacks_leader,
 };
 pub use replica::{
-    CallError, Ending, EventSink, Leadership, Observer, Replica, ReplicaHandle, Span, TRACE_TARGET,
-    Threads, Trace, Unobserved,
+    CallError, Ending, EventSink, Guard, Leadership, Observer, Replica, ReplicaHandle, Span,
+    TRACE_TARGET, Threads, Trace, Unobserved,
 };
 pub use replicated::{Replicated, ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};

@@ -43,6 +43,8 @@ impl fmt::Display for AdminResponse {
         match result {
             Ok(Done::Written { position, .. }) => write!(f, "{request}: written at {position}"),
             Ok(Done::Readable(index)) => write!(f, "{request}: readable at {index}"),
+            Ok(Done::Log(tail)) => write!(f, "{request}: committed up to {}", tail.read_index),
+            Ok(Done::Committed(position)) => write!(f, "{request}: committed at {position}"),
             Ok(Done::Changed(position)) => write!(f, "{request}: done by {position}"),
             Ok(Done::Transferred(to)) => write!(f, "{request}: {to} leads"),
             Err(error) => write!(f, "{request}: {error}"),

@@ -124,6 +124,7 @@ counters! {
     LeaseRenewed "leases renewed",
     LeaseExpired "leases expired",
     LeaseClockTicked "ticks of the replicated clock for leases with a long TTL",
+    LeaseHeldThroughStall "leases kept alive through a stall of apply that exceeded their TTL",
     LeaseRenewedPaused "leases renewed at a leader that was paused past their TTL",
     WatchOpened "watches opened",
     WatchResumed "watches resumed on another connection",

@@ -17,7 +17,7 @@ use raft_driver::Bug as Driver;
 use raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
-use crate::report::{LIVENESS, STARTS_AGAIN};
+use crate::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
 
 /// A planted bug, with the property expected to catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,6 +158,8 @@ pub const ALL: &[Mutation] = &[
     store(Store::ChecksOnlyBeforeProposing, property::PERMITTED),
     store(Store::ChecksOnlyOuterTxn, property::PERMITTED),
     store(Store::AcceptsOldAuthRevision, property::PERMITTED),
+    store(Store::RenewalWaitsForApply, LEASES_HOLD),
+    store(Store::IgnoresUnappliedEntries, property::LEASES),
 ];
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.
@@ -177,7 +179,7 @@ pub const OTHER_PROPERTIES: &[(&str, &Mutation)] = &[
 /// If there is no such property. The message lists the valid names.
 pub fn property_by_name(name: &str) -> Result<&'static str, String> {
     let checks = Checks::default();
-    let names = || checks.names().chain([LIVENESS, STARTS_AGAIN]);
+    let names = || checks.names().chain([LEASES_HOLD, LIVENESS, STARTS_AGAIN]);
     names().find(|known| *known == name).ok_or_else(|| {
         let names: Vec<&str> = names().collect();
         format!("unknown property; expected one of: {}", names.join("; "))
@@ -254,7 +256,7 @@ mod tests {
         let others = OTHER_PROPERTIES.iter().map(|(property, _)| *property);
         let caught: BTreeSet<&str> = named.chain(others).chain(exempt).collect();
         let known: BTreeSet<&str> =
-            Checks::default().names().chain([LIVENESS, STARTS_AGAIN]).collect();
+            Checks::default().names().chain([LEASES_HOLD, LIVENESS, STARTS_AGAIN]).collect();
         assert_eq!(caught, known);
     }
 
@@ -268,7 +270,7 @@ mod tests {
     #[test]
     fn every_property_is_one_that_is_checked() {
         let mut known: BTreeSet<&str> = Checks::default().names().collect();
-        known.extend([LIVENESS, STARTS_AGAIN]);
+        known.extend([LEASES_HOLD, LIVENESS, STARTS_AGAIN]);
         for mutation in ALL {
             assert!(known.contains(mutation.property), "{mutation}: {}", mutation.property);
         }

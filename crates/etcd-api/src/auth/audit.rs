@@ -20,7 +20,9 @@ use kv_service::server::Auditor;
 use kv_statemachine::auth::Need;
 use serde_json::{Value, json};
 
+use crate::clients;
 use crate::metrics::Metrics;
+use crate::slow::shorten;
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,8 +30,6 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_WAITING_BYTES: usize = 32 << 20;
 /// The maximum number of keys logged for a rejected request.
 const MAX_REJECTED_KEYS: usize = 16;
-/// Longer keys and names are truncated.
-const MAX_TEXT_BYTES: usize = 1024;
 
 /// An open audit log. Dropping it flushes the buffered lines.
 pub struct AuditLog {
@@ -63,7 +63,8 @@ impl AuditLog {
         from: Option<SocketAddr>,
     ) -> Arc<dyn Auditor> {
         let [method, user] = [method, user].map(|text| Value::from(shorten(text.as_bytes())));
-        let head = format!(r#""user":{user},"from":"{}","method":{method}"#, address(from));
+        let head =
+            format!(r#""user":{user},"from":"{}","method":{method}"#, clients::describe(from));
         Arc::new(Call {
             log: Arc::clone(self),
             head,
@@ -202,17 +203,6 @@ fn describe(need: &Need) -> Option<Value> {
         }
         Need::AllLeaseKeys => json!({ "access": "read", "lease": "all" }),
     })
-}
-
-/// Truncates a key or name for logging, and escapes bytes that are not printable ASCII.
-pub fn shorten(text: &[u8]) -> String {
-    let (shown, rest) = text.split_at(text.len().min(MAX_TEXT_BYTES));
-    format!("{}{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
-}
-
-/// Formats a client address for logging.
-pub fn address(address: Option<SocketAddr>) -> String {
-    address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
 }
 
 fn now() -> humantime::Rfc3339Timestamp {

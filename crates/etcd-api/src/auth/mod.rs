@@ -18,6 +18,7 @@ pub mod jwt;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{Extensions, HeaderValue, Request, header};
@@ -26,7 +27,10 @@ use kv_service::{Client, Error};
 use kv_statemachine::auth::{AuthError, Caller, Need};
 use tonic::Status;
 
+use crate::call::Call;
+use crate::clients::describe;
 use crate::metrics::Metrics;
+use crate::slow::shorten;
 use crate::status;
 use audit::AuditLog;
 
@@ -202,6 +206,9 @@ impl Authenticator {
         if !self.check(request).await? && self.client.auth_status().is_enabled {
             let remote = Remote::of(request.extensions());
             anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
+            Call::of(request.extensions())
+                .max_buffered
+                .store(MAX_ANONYMOUS_BYTES, Ordering::Relaxed);
         }
         request.extensions_mut().insert(Admitted(anonymous.clone()));
         Ok(anonymous)
@@ -223,6 +230,7 @@ impl Authenticator {
             }
         };
         let user = identity.caller.name().unwrap_or_default();
+        Call::of(request.extensions()).set_user(user);
         let (has_name, is_outdated) = (!user.is_empty(), identity.token_error.is_some());
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
@@ -309,7 +317,7 @@ impl Authenticator {
         let error = token.as_ref().err();
         if let Some(AuthError::LoginFailed | AuthError::NoPassword) = error.and_then(Error::auth) {
             self.metrics.count_failed_login();
-            let (user, from) = (audit::shorten(user.as_bytes()), audit::address(remote.address));
+            let (user, from) = (shorten(user.as_bytes()), describe(remote.address));
             tracing::warn!(user, from, "invalid authentication was requested");
         }
         if let Some(auditor) = auditor {

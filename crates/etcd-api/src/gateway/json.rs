@@ -2,82 +2,48 @@
 //! integers are strings, `bytes` are base64, and fields with default values are omitted.
 
 use std::fmt::{self, Write as _};
-use std::sync::Arc;
 
-use axum::body::{Body, BodyDataStream};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
-use futures_util::StreamExt as _;
+use kv_service::server::SMALL_BYTES;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message as _};
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
 use serde::de::{
     DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::limits::{OpenRequests, Overloaded, RequestLimits, RequestPermit};
-use crate::status;
+use crate::call::convert;
+use crate::messages::{Incoming, STEP_BYTES};
 
-/// Larger messages are converted without blocking other clients.
-const LARGE_BYTES: usize = 64 * 1024;
-
-/// Runs a conversion. For a large one, other tasks first move to another thread.
-fn convert<T>(bytes: usize, conversion: impl FnOnce() -> T) -> T {
-    if bytes > LARGE_BYTES { tokio::task::block_in_place(conversion) } else { conversion() }
-}
-
-/// Limits on JSON requests.
-#[derive(Clone, Debug)]
-pub struct JsonLimits {
-    /// The maximum size of one message, in bytes of JSON.
-    pub message_bytes: usize,
-    /// The limits shared by all requests.
-    pub requests: RequestLimits,
-    /// Where requests are counted.
-    pub open: Arc<OpenRequests>,
-    /// Limits concurrent conversions of large messages. A conversion may need 80 times the size of
-    /// the JSON.
-    pub conversions: Arc<Semaphore>,
-}
+/// How many copies of a request's JSON exist while it is converted, apart from its fields.
+const COPIES: u64 = 3;
 
 /// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
-///
-/// A large object counts as an open request until it is converted. The gRPC service counts the
-/// message after that.
 pub struct JsonMessages {
-    body: BodyDataStream,
+    incoming: Incoming,
     kind: MessageDescriptor,
-    limits: JsonLimits,
+    /// The maximum size of one message, in bytes of JSON.
+    message_bytes: usize,
+    /// The length of the whole body, if the client has declared it.
+    declared: Option<u64>,
     /// The part of the next object received so far.
     received: BytesMut,
     end: ObjectEnd,
-    permit: Option<Arc<RequestPermit>>,
-    /// The deadline for the next object; `None` while a stream may be idle.
-    deadline: Option<Instant>,
 }
 
 impl JsonMessages {
-    /// Reads messages of type `kind`. A stream may be idle between messages, but not within one.
+    /// Reads messages of type `kind`.
     pub fn new(
-        body: Body,
+        incoming: Incoming,
         kind: MessageDescriptor,
-        limits: JsonLimits,
-        is_stream: bool,
+        message_bytes: usize,
+        declared: Option<u64>,
     ) -> JsonMessages {
-        let deadline = (!is_stream).then(|| Instant::now() + limits.requests.send_timeout);
-        JsonMessages {
-            body: body.into_data_stream(),
-            kind,
-            limits,
-            received: BytesMut::new(),
-            end: ObjectEnd::default(),
-            permit: None,
-            deadline,
-        }
+        let (received, end) = Default::default();
+        JsonMessages { incoming, kind, message_bytes, declared, received, end }
     }
 
     /// Returns the next message, protobuf-encoded, or `None` at the end of the body. Not cancel
@@ -85,71 +51,57 @@ impl JsonMessages {
     ///
     /// # Errors
     ///
-    /// If the JSON is invalid or too large, arrives too slowly, or if too many requests are open.
+    /// If the JSON is invalid or too large, arrives too slowly, or if there is no memory for it.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let length = loop {
             if let Some(length) = self.end.find(&self.received)? {
                 break length;
             }
-            if self.end.has_begun() {
-                let timeout = self.limits.requests.send_timeout;
-                self.deadline.get_or_insert_with(|| Instant::now() + timeout);
-            } else {
+            if !self.end.has_begun() {
                 // Only whitespace has arrived, so a stream may stay idle.
-                self.received.clear();
-                (self.end, self.permit) = (ObjectEnd::default(), None);
+                (self.received, self.end) = Default::default();
             }
-            if self.received.len() > self.limits.message_bytes {
+            if self.received.len() > self.message_bytes {
                 return Err(self.reject_large().await);
             }
-            match self.read().await? {
-                Some(data) => self.add(&data)?,
+            match self.incoming.next(self.end.has_begun()).await? {
+                Some(data) => self.add(data).await?,
                 None if self.received.is_empty() => return Ok(None),
                 None => return Err(incomplete()),
             }
         };
         let json = self.received.split_to(length);
-        (self.end, self.deadline) = (ObjectEnd::default(), None);
-        let _turn = if length > LARGE_BYTES {
-            Some(self.limits.conversions.acquire().await.expect("the semaphore is never closed"))
-        } else {
-            None
-        };
-        let message = convert(length, || to_message(&self.kind, &json));
-        self.permit = None;
-        message.map(Some)
+        let (bytes, extra) =
+            (COPIES * length as u64, std::mem::take(&mut self.end).fields * STEP_BYTES);
+        self.incoming.call.reserve_decoded(bytes, extra).await?;
+        self.incoming.restart();
+        convert(bytes + extra, || to_message(&self.kind, &json)).map(Some)
     }
 
-    async fn read(&mut self) -> Result<Option<Bytes>, Status> {
-        let next = self.body.next();
-        let data = match self.deadline {
-            Some(deadline) => timeout_at(deadline, next).await,
-            None => Ok(next.await),
-        };
-        let data = data.map_err(|_| status::sent_too_slowly())?;
-        data.transpose().map_err(|_disconnected| incomplete())
-    }
-
-    fn add(&mut self, data: &[u8]) -> Result<(), Status> {
-        let requests = self.limits.requests;
-        self.received.extend_from_slice(data);
-        if self.received.len() as u64 <= requests.small_bytes {
-            return Ok(());
+    /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has declared its length.
+    async fn add(&mut self, data: Bytes) -> Result<(), Status> {
+        let length = (self.received.len() + data.len()) as u64;
+        if self.incoming.call.is_long_lived() {
+            self.incoming.call.reserve_request(COPIES * length).await?;
+        } else if length > SMALL_BYTES {
+            let expected = self.declared.unwrap_or(length.next_power_of_two());
+            self.incoming
+                .call
+                .reserve_request(COPIES * expected.min(self.message_bytes as u64))
+                .await?;
+            self.incoming.restart();
         }
-        let counted = match &self.permit {
-            Some(permit) => permit.add_bytes(data.len() as u64),
-            None => RequestPermit::acquire(&self.limits.open, requests).and_then(|permit| {
-                self.permit.insert(permit).add_bytes(self.received.len() as u64)
-            }),
-        };
-        counted.map_err(|Overloaded| status::too_many_requests())
+        self.received.extend_from_slice(&data);
+        Ok(())
     }
 
     /// Drains an oversized message. Otherwise the connection would close before the client has read
     /// the error.
     async fn reject_large(&mut self) -> Status {
-        while let Ok(Some(_)) = self.read().await {}
-        let limit = self.limits.message_bytes;
+        self.received = BytesMut::new();
+        self.incoming.call.end_request();
+        while let Ok(Some(_)) = self.incoming.next(true).await {}
+        let limit = self.message_bytes;
         Status::resource_exhausted(format!("JSON message exceeds the limit of {limit} bytes"))
     }
 }
@@ -165,6 +117,8 @@ struct ObjectEnd {
     read: usize,
     /// The nesting depth.
     depth: usize,
+    /// An upper bound on the number of fields and list items so far.
+    fields: u64,
     is_string: bool,
     is_escaped: bool,
 }
@@ -180,7 +134,8 @@ impl ObjectEnd {
                 b'\\' if self.is_string => self.is_escaped = true,
                 b'"' if self.has_begun() => self.is_string = !self.is_string,
                 _ if self.is_string => {}
-                b'{' => self.depth += 1,
+                b'{' => (self.depth, self.fields) = (self.depth + 1, self.fields + 1),
+                b',' if self.has_begun() => self.fields += 1,
                 b'}' if self.depth > 1 => self.depth -= 1,
                 b'}' if self.depth == 1 => return Ok(Some(self.read)),
                 _ if self.has_begun() || byte.is_ascii_whitespace() => {}
@@ -267,7 +222,8 @@ impl<'de> Visitor<'de> for NoDuplicates {
 /// If the message is not valid.
 pub fn from_message(kind: &MessageDescriptor, mut message: Bytes) -> Result<String, Status> {
     let mut json = String::with_capacity(message.len());
-    let written = convert(message.len(), || write_message(kind, &mut message, &mut json));
+    let written =
+        convert(COPIES * message.len() as u64, || write_message(kind, &mut message, &mut json));
     written.map_err(|error| Status::internal(format!("invalid response: {error}")))?;
     Ok(json)
 }
@@ -353,16 +309,11 @@ fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-    use std::pin::pin;
-
-    use futures_util::{FutureExt as _, stream};
     use prost::Message;
     use prost_reflect::{DescriptorPool, SerializeOptions};
     use proto::{etcdserverpb as wire, mvccpb};
 
     use super::*;
-    use crate::options::Options;
 
     fn pool() -> DescriptorPool {
         DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
@@ -497,44 +448,6 @@ mod tests {
         }
         let unknown = r#"{"unknown":1,"unknown":2,"success":[{},{}]}"#;
         to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");
-    }
-
-    /// A stream that has sent these chunks and stays open.
-    fn open_stream(chunks: Vec<String>) -> JsonMessages {
-        let chunks = stream::iter(chunks).map(Ok::<_, Infallible>);
-        let limits = JsonLimits {
-            message_bytes: usize::MAX,
-            requests: Options::default().limits(),
-            open: Arc::default(),
-            conversions: Arc::new(Semaphore::new(1)),
-        };
-        let body = Body::from_stream(chunks.chain(stream::pending()));
-        JsonMessages::new(body, kind("RangeRequest"), limits, true)
-    }
-
-    #[tokio::test]
-    async fn a_stream_may_be_silent_after_space_but_not_within_a_message() {
-        for (last, has_deadline) in [("\n", false), ("\n{", true)] {
-            let mut messages = open_stream(vec!["{}\n".to_owned(), last.to_owned()]);
-            assert_eq!(messages.next().await.expect("parse valid input"), Some(Bytes::new()));
-            assert!(messages.next().now_or_never().is_none(), "no other message has arrived");
-            assert_eq!(messages.deadline.is_some(), has_deadline, "{last:?}");
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn large_messages_are_converted_in_turn_and_count_until_then() {
-        let json = format!(r#"{{"key":"{}"}}"#, "YWFh".repeat(LARGE_BYTES));
-        let length = json.len() as u64;
-        let mut messages = open_stream(vec![json]);
-        let JsonLimits { open, conversions, .. } = messages.limits.clone();
-        let other = conversions.acquire().await.expect("the semaphore is never closed");
-        let mut next = pin!(messages.next());
-        assert!(next.as_mut().now_or_never().is_none(), "another message is converted");
-        assert_eq!((open.count(), open.bytes()), (1, length));
-        drop(other);
-        next.await.expect("parse valid input").expect("a message has arrived");
-        assert_eq!((open.count(), open.bytes()), (0, 0));
     }
 
     #[test]

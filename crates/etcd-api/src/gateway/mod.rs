@@ -7,7 +7,7 @@
 //! ```
 //!
 //! So a call has the same limits, errors and metrics as over gRPC, and there is no per-method code
-//! here. A new method only needs a row in [`METHODS`].
+//! here. A new method only needs a row in [`GATEWAY_ROUTES`].
 //!
 //! A streaming response has one line per message: `{"result":…}`, or `{"error":…}` on failure.
 //! Streaming requests are concatenated in the body. Most clients send the whole body before they
@@ -20,9 +20,9 @@ mod websocket;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
@@ -31,30 +31,28 @@ use axum::extract::State;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::routing::any;
-use bytes::{Buf as _, BufMut as _, Bytes};
-use futures_util::{StreamExt as _, stream};
-use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body::{Frame, SizeHint};
+use bytes::{Buf as _, Bytes};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
+};
+use http_body::Body as _;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
-use tokio::sync::Semaphore;
-use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Extensions, Status, Streaming};
+use tonic::codegen::BoxStream;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Code, Extensions, Status};
+use tower_service::Service as _;
 
 use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
+use crate::call::Call;
 use crate::go_grpc::parse_timeout;
-use crate::limits::{OpenRequests, RenewalStreams, UnreadBytes, UnreadResponse};
+use crate::messages::{Incoming, PREFIX_BYTES};
+use crate::metrics::Metrics;
 use crate::options::Options;
-use json::{JsonLimits, JsonMessages};
+use json::JsonMessages;
 
 /// JSON is longer than the message it encodes: base64 alone adds a third.
 const JSON_BYTES_PER_BYTE: usize = 2;
-/// How many large requests are converted from JSON concurrently.
-const LARGE_CONVERSIONS: usize = 1;
-/// Responses are sent in chunks of this size.
-const CHUNK_BYTES: usize = 64 * 1024;
 /// How long to drain the body of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The prefix of headers that are forwarded as gRPC metadata.
@@ -65,10 +63,10 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 pub fn router(
     services: Router,
     authenticator: Option<Arc<Authenticator>>,
-    open: Arc<OpenRequests>,
+    metrics: Arc<Metrics>,
     options: &Options,
 ) -> Router {
-    let gateway = Arc::new(Gateway { authenticator, ..Gateway::new(services, open, options) });
+    let gateway = Arc::new(Gateway { authenticator, ..Gateway::new(services, metrics, options) });
     Router::new()
         .route("/v3/{*path}", any(handle))
         // The paths of etcd 3.3.
@@ -90,34 +88,35 @@ async fn handle(
 
 /// Calls gRPC services for HTTP requests.
 struct Gateway {
-    services: Grpc<Router>,
+    services: Router,
     authenticator: Option<Arc<Authenticator>>,
     /// The methods, by HTTP path.
     methods: HashMap<&'static str, MethodDescriptor>,
-    limits: JsonLimits,
+    metrics: Arc<Metrics>,
+    /// The maximum size of one message, in bytes of JSON.
+    message_bytes: usize,
+    sending_timeout: Duration,
 }
 
 impl Gateway {
-    fn new(services: Router, open: Arc<OpenRequests>, options: &Options) -> Gateway {
+    fn new(services: Router, metrics: Arc<Metrics>, options: &Options) -> Gateway {
         let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
-        let methods = METHODS.iter().map(|&(path, name)| {
-            let (service, name) = name.split_once('/').expect("METHODS names SERVICE/METHOD");
-            let service = pool.get_service_by_name(service).expect("METHODS names a known service");
+        let methods = GATEWAY_ROUTES.iter().map(|&(path, name)| {
+            let (service, name) =
+                name.split_once('/').expect("GATEWAY_ROUTES names SERVICE/METHOD");
+            let service =
+                pool.get_service_by_name(service).expect("GATEWAY_ROUTES names a known service");
             let method = service.methods().find(|method| method.name() == name);
-            (path, method.expect("METHODS names a known method"))
+            (path, method.expect("GATEWAY_ROUTES names a known method"))
         });
         Gateway {
-            // The services limit the size of their responses.
-            services: Grpc::new(services).max_decoding_message_size(usize::MAX),
+            services,
             authenticator: None,
             methods: methods.collect(),
-            limits: JsonLimits {
-                message_bytes: options.message_bytes().saturating_mul(JSON_BYTES_PER_BYTE),
-                requests: options.limits(),
-                open,
-                conversions: Arc::new(Semaphore::new(LARGE_CONVERSIONS)),
-            },
+            metrics,
+            message_bytes: options.message_bytes().saturating_mul(JSON_BYTES_PER_BYTE),
+            sending_timeout: options.sending_timeout,
         }
     }
 
@@ -129,17 +128,19 @@ impl Gateway {
             Ok(found) => found,
             Err(status) => return rejection(&status),
         };
-        let unread = UnreadBytes::of(&head.extensions);
+        let call = Call::of(&head.extensions);
+        call.set_json();
         let mut extensions = Extensions::new();
-        extensions.insert(Arc::clone(&unread));
-        extensions.insert(RenewalStreams::of(&head.extensions));
+        extensions.insert(Arc::clone(call));
         // Ignore the certificate's user: a browser would present it on behalf of any web page.
         extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
-        let reply = self.call(method, metadata, extensions, body).await;
+        let length = head.headers.get(header::CONTENT_LENGTH);
+        let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        let reply = self.call(method, metadata, extensions, body, length).await;
         if method.is_server_streaming() {
             return stream_response(reply, method.output());
         }
-        let reply = self.single_response(reply, &method.output(), &unread).await;
+        let reply = single_response(reply, &method.output()).await;
         reply.unwrap_or_else(|status| rejection(&status))
     }
 
@@ -157,17 +158,18 @@ impl Gateway {
     async fn call(
         &self,
         method: &MethodDescriptor,
-        metadata: MetadataMap,
+        metadata: HeaderMap,
         extensions: Extensions,
         body: Body,
+        declared: Option<u64>,
     ) -> Result<Reply, Status> {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        let path = PathAndQuery::try_from(path).expect("method names are valid in a path");
-        let mut head = Request::new(());
-        *head.uri_mut() = path.clone().into();
-        (*head.headers_mut(), *head.extensions_mut()) = (metadata.into_headers(), extensions);
-        let limits = match self.admit(&mut head).await {
-            Ok(limits) => limits,
+        let head = Request::post(path).version(Version::HTTP_2).body(());
+        let mut head = head.expect("method names are valid in a path");
+        (*head.headers_mut(), *head.extensions_mut()) = (metadata, extensions);
+        head.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        let message_bytes = match self.admit(&mut head).await {
+            Ok(message_bytes) => message_bytes,
             Err(rejection) => {
                 // An unread body resets the connection, which may lose the response.
                 let discard = body.into_data_stream().all(async |chunk| chunk.is_ok());
@@ -176,7 +178,9 @@ impl Gateway {
             }
         };
         let is_stream = method.is_client_streaming();
-        let mut messages = JsonMessages::new(body, method.input(), limits, is_stream);
+        let call = Arc::clone(Call::of(head.extensions()));
+        let incoming = Incoming::new(body, call, self.sending_timeout);
+        let mut messages = JsonMessages::new(incoming, method.input(), message_bytes, declared);
         let mut first = messages.next().await?;
         if !is_stream {
             // An empty body is a message without fields.
@@ -190,47 +194,77 @@ impl Gateway {
                 // As in etcd, an invalid message ends the request stream, but responses continue.
                 next = messages.next().await.ok().flatten();
             }
-            next.map(|message| (message, (None, rest)))
+            next.map(|message| (Ok::<_, Infallible>(with_prefix(&message)), (None, rest)))
         });
-        let request = tonic::Request::from_http(head.map(|()| messages));
-        let reply = self.services.clone().streaming(request, path, Encoded).await?;
-        let mut rest = reply.into_inner();
-        let first = rest.message().await?;
+        let Ok(response) =
+            self.services.clone().call(head.map(|()| Body::from_stream(messages))).await;
+        let mut rest = messages_of(response);
+        let first = rest.try_next().await?;
         Ok(Reply { first, rest })
     }
 
-    /// Checks the caller, and returns the limits for its JSON.
-    async fn admit(&self, head: &mut Request<()>) -> Result<JsonLimits, Status> {
-        let mut limits = self.limits.clone();
-        if let Some(authenticator) = &self.authenticator
-            && authenticator.admit(head).await?.is_some()
-        {
-            (limits.message_bytes, limits.open) = (MAX_ANONYMOUS_BYTES, Arc::default());
+    /// Checks the caller, and returns the size limit for its JSON.
+    async fn admit(&self, head: &mut Request<()>) -> Result<usize, Status> {
+        if !self.metrics.methods().is_short(head.uri().path()) {
+            Call::of(head.extensions()).set_long_lived()?;
         }
-        Ok(limits)
+        let is_anonymous = match &self.authenticator {
+            Some(authenticator) => authenticator.admit(head).await?.is_some(),
+            None => false,
+        };
+        Ok(if is_anonymous { MAX_ANONYMOUS_BYTES } else { self.message_bytes })
     }
+}
 
-    async fn single_response(
-        &self,
-        reply: Result<Reply, Status>,
-        kind: &MessageDescriptor,
-        unread: &Arc<UnreadBytes>,
-    ) -> Result<Response<Body>, Status> {
-        let Reply { first, mut rest } = reply?;
-        let message = first.ok_or_else(|| Status::internal("the method returned no message"))?;
-        // The status of the call comes after the message.
-        rest.trailers().await?;
-        let json = json::from_message(kind, message)?;
-        let unread = UnreadResponse::new(&self.limits.open, unread, json.len() as u64);
-        let body = ChunkedBody { rest: json.into(), _unread: unread };
-        Ok(response(StatusCode::OK, Body::new(body)))
-    }
+async fn single_response(
+    reply: Result<Reply, Status>,
+    kind: &MessageDescriptor,
+) -> Result<Response<Body>, Status> {
+    let Reply { first, mut rest } = reply?;
+    let message = first.ok_or_else(|| Status::internal("the method returned no message"))?;
+    // The status of the call comes after the message.
+    rest.try_next().await?;
+    Ok(response(StatusCode::OK, json::from_message(kind, message)?.into()))
 }
 
 /// The encoded messages that a method returns.
 struct Reply {
     first: Option<Bytes>,
-    rest: Streaming<Bytes>,
+    rest: BoxStream<Bytes>,
+}
+
+fn with_prefix(message: &[u8]) -> Bytes {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
+}
+
+/// The messages of a gRPC response, and its status if that is an error. tonic's client would keep a
+/// buffer as large as the largest message. In this process, each frame has whole messages.
+fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
+    let check = |headers: &HeaderMap| {
+        Status::from_header_map(headers)
+            .filter(|status| status.code() != Code::Ok)
+            .map_or(Ok(()), Err)
+    };
+    let (head, body) = response.into_parts();
+    if let Err(status) = check(&head.headers) {
+        return stream::iter([Err(status)]).boxed();
+    }
+    let next = move |(mut body, mut data): (Body, Bytes)| async move {
+        while data.is_empty() {
+            data = Bytes::new();
+            let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
+            else {
+                return Ok(None);
+            };
+            match frame.map_err(|error| Status::from_error(error.into_inner()))?.into_data() {
+                Ok(more) => data = more,
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check)?,
+            }
+        }
+        let length = data.split_to(PREFIX_BYTES).slice(1..).get_u32();
+        Ok(Some((data.split_to(length as usize), (body, data))))
+    };
+    stream::try_unfold((body, Bytes::new()), next).boxed()
 }
 
 /// If a stream fails before its first message, the response has the HTTP status of the error.
@@ -301,7 +335,7 @@ fn http_status(code: Code) -> StatusCode {
 
 /// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, the trace headers, and
 /// `Grpc-Metadata-NAME` as `NAME`. No service reads the other headers that etcd forwards.
-fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
+fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
@@ -323,77 +357,11 @@ fn metadata(headers: &HeaderMap) -> Result<MetadataMap, Status> {
             metadata.insert("grpc-timeout", timeout.clone());
         }
     }
-    Ok(MetadataMap::from_headers(metadata))
+    Ok(metadata)
 }
 
-/// The body of a unary response. It counts as unread until nearly all of it is sent.
-struct ChunkedBody {
-    rest: Bytes,
-    _unread: UnreadResponse,
-}
-
-impl http_body::Body for ChunkedBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let length = self.rest.len().min(CHUNK_BYTES);
-        let chunk = self.rest.split_to(length);
-        Poll::Ready((length > 0).then(|| Ok(Frame::data(chunk))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.rest.is_empty()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.rest.len() as u64)
-    }
-}
-
-/// A codec that passes encoded messages through unchanged.
-#[derive(Clone, Copy)]
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Encoded;
-    type Decoder = Encoded;
-
-    fn encoder(&mut self) -> Encoded {
-        Encoded
-    }
-
-    fn decoder(&mut self) -> Encoded {
-        Encoded
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(message.copy_to_bytes(message.remaining())))
-    }
-}
-
-/// The paths of the methods, as in etcd. All are called with `POST`.
-const METHODS: &[(&str, &str)] = &[
+/// The paths of the JSON gateway, as in etcd, with their gRPC methods. All are called with `POST`.
+pub const GATEWAY_ROUTES: &[(&str, &str)] = &[
     ("/v3/kv/range", "etcdserverpb.KV/Range"),
     ("/v3/kv/put", "etcdserverpb.KV/Put"),
     ("/v3/kv/deleterange", "etcdserverpb.KV/DeleteRange"),

@@ -17,7 +17,7 @@ use tokio_tungstenite::tungstenite::{Error as SocketError, Message};
 use tokio_tungstenite::{WebSocketStream, client_async};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::codegen::BoxStream;
+use tonic::Streaming;
 use wire::watch_request::RequestUnion;
 
 use super::*;
@@ -94,9 +94,15 @@ fn serve() -> Served {
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
     let (options, metrics) = (Options::default(), Arc::new(Metrics::new(false)));
-    let router = router(services, None, metrics.open_requests(), &options);
+    let router = router(services, None, Arc::clone(&metrics), &options);
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    let handler = ConnectionHandler::new(router, &options, &metrics, &stop);
+    let handler = ConnectionHandler {
+        router,
+        options: Arc::new(options),
+        pools: Arc::new(kv_service::server::Pools::new(kv_service::MemoryLimit::of(0))),
+        metrics,
+        stop: stop.clone(),
+    };
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("get the local address");
     let limit = Arc::new(ConnectionLimit::new("client", 9));
@@ -281,6 +287,6 @@ fn each_method_has_a_path() {
         names
     });
     let without: Vec<String> =
-        methods.filter(|name| !METHODS.iter().any(|(_, method)| method == name)).collect();
+        methods.filter(|name| !GATEWAY_ROUTES.iter().any(|(_, method)| method == name)).collect();
     assert_eq!(without, ["etcdserverpb.KV/RangeStream"]);
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ws::{Message, Utf8Bytes, WebSocket, WebSocketUpgrade};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::stream::SplitSink;
 use futures_util::{SinkExt as _, StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
@@ -20,11 +20,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::Gateway;
+use crate::call::Call;
 
 /// The maximum size of a client message. Streaming requests are small.
 const MESSAGE_BYTES: usize = 64 * 1024;
 /// How many messages may be queued for the service.
-const WAITING_MESSAGES: usize = 8;
+const WAITING_MESSAGES: usize = 1;
 /// How long a client may take to complete the close handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -63,7 +64,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Runs until the response is complete or the client ends the connection.
 async fn run(
     gateway: Arc<Gateway>,
-    call: Request<Body>,
+    request: Request<Body>,
     requests: mpsc::Sender<Bytes>,
     socket: WebSocket,
 ) {
@@ -78,8 +79,10 @@ async fn run(
     };
     let mut receive = pin!(receive);
     let respond = async {
-        let response = gateway.handle(call).await;
-        if send_lines(response, &mut sink).await.is_ok() {
+        let call = Arc::clone(Call::of(request.extensions()));
+        let response = gateway.handle(request).await;
+        call.end_request();
+        if send_lines(response, &call, &mut sink).await.is_ok() {
             let _ = sink.close().await;
         }
     };
@@ -93,23 +96,21 @@ async fn run(
 
 async fn send_lines(
     response: Response<Body>,
+    call: &Arc<Call>,
     sink: &mut SplitSink<WebSocket, Message>,
 ) -> Result<(), axum::Error> {
     let mut chunks = response.into_body().into_data_stream();
-    let mut line = BytesMut::new();
-    loop {
-        let chunk = chunks.next().await.transpose()?;
-        let is_last = chunk.is_none();
-        line.extend_from_slice(&chunk.unwrap_or_default());
-        // There are no other line breaks in the JSON.
-        let is_complete = line.ends_with(b"\n");
-        line.truncate(line.len() - usize::from(is_complete));
-        if (is_complete || is_last) && !line.is_empty() {
-            let text = Utf8Bytes::try_from(line.split().freeze()).map_err(axum::Error::new)?;
-            sink.send(Message::Text(text)).await?;
-        }
-        if is_last {
-            return Ok(());
-        }
+    // The socket's write buffer grows to the size of the largest message, and never shrinks.
+    let mut buffer = call.connection.accounts.calls.empty_permit();
+    // Each chunk of the gateway is one line.
+    while let Some(mut line) = chunks.next().await.transpose()? {
+        line.truncate(line.len() - usize::from(line.ends_with(b"\n")));
+        let fits = buffer.try_resize(buffer.amount().max(line.len() as u64));
+        let line =
+            call.chunk(line).filter(|_| fits).ok_or_else(|| axum::Error::new(call.reject()))?;
+        let line = Bytes::from_owner(line);
+        let text = Utf8Bytes::try_from(line.clone()).map_err(axum::Error::new)?;
+        sink.send(Message::Text(text)).await?;
     }
+    Ok(())
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use kv_service::{FormatVersions, LeaseCounts, NodeStatus};
+use kv_service::server::Pools;
+use kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeStatus};
 use kv_statemachine::Alarm;
 use kv_statemachine::watch::WatchCounts;
 use raft_core::{NodeId, RoleName};
@@ -12,7 +13,7 @@ use raft_net::grpc::PeerCounts;
 use raft_net::tls::TlsStatus;
 
 use super::{ClientBytes, Registry};
-use crate::limits::OpenRequests;
+use crate::clients::Clients;
 
 /// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
@@ -128,15 +129,31 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 }
 
 /// Sets the metrics of open requests.
-pub fn set_open_requests(registry: &Registry, open: &OpenRequests) {
-    let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
-    let help = "KV and Lease requests in flight.";
-    set("balsa_open_requests", help, open.count() as f64);
-    set("balsa_open_request_bytes", "Bytes received for open requests.", open.bytes() as f64);
-    let help = "KV and Lease responses that clients have not read yet, in bytes.";
-    set("balsa_unread_answer_bytes", help, open.unread_bytes() as f64);
-    let help = "KV and Lease requests rejected because of overload.";
-    registry.counter("balsa_requests_refused_total", help, &[]).absolute(open.rejected());
+pub fn set_clients(registry: &Registry, clients: &Clients) {
+    let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
+    let help = "Unary requests in flight, except those that wait for a lock.";
+    set("balsa_open_requests", help, clients.open_requests.get());
+    let help = "Responses that clients have not read yet, in bytes.";
+    set("balsa_unread_answer_bytes", help, clients.unsent_bytes.get());
+    let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
+    let help = "Requests rejected because there was no memory to queue them.";
+    count("balsa_requests_refused_total", help, clients.rejected.get());
+    let help = "Calls and connections that were ended because they stalled while others waited.";
+    count("balsa_stalled_clients_total", help, clients.stalled.get());
+}
+
+/// Sets the metrics of the memory budget.
+pub fn set_memory(registry: &Registry, limit: MemoryLimit, pools: &Pools) {
+    let help = "The memory that the process may use, in bytes.";
+    registry.gauge("balsa_memory_limit_bytes", help, &[]).set(limit.bytes() as f64);
+    for (name, pool) in pools.memory() {
+        let (usage, labels) = (pool.usage(), [("pool", name.to_owned())]);
+        let set = |name, help, value: u64| registry.gauge(name, help, &labels).set(value as f64);
+        let help = "The size of each pool of the memory budget, in bytes.";
+        set("balsa_memory_capacity_bytes", help, usage.capacity);
+        set("balsa_memory_used_bytes", "What clients hold of each pool, in bytes.", usage.used);
+        set("balsa_memory_waiting_requests", "Requests that wait for each pool.", usage.waiting);
+    }
 }
 
 /// Sets the client traffic counters.

@@ -165,6 +165,9 @@ const READS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStrea
 const WRITES: [&str; 3] =
     ["/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"];
 
+/// The unary methods that may wait for any time.
+const WAITING: [&str; 2] = ["Lock", "Campaign"];
+
 /// The names of the gRPC codes in the metrics, by number.
 const CODES: [&str; 17] = [
     "OK",
@@ -197,6 +200,7 @@ pub struct Methods {
 
 /// The counters of one method.
 pub struct Method {
+    is_short: bool,
     started: Counter,
     handled: [Counter; CODES.len()],
     took: Option<Histogram>,
@@ -234,6 +238,11 @@ impl Methods {
     /// The method for a path, if etcd has it.
     pub fn get(&self, path: &str) -> Option<Arc<Method>> {
         self.by_path.get(path).cloned()
+    }
+
+    /// Whether a path is that of a method that is known to end soon.
+    pub fn is_short(&self, path: &str) -> bool {
+        self.by_path.get(path).is_some_and(|method| method.is_short)
     }
 
     /// Whether etcd has a service with this name.
@@ -275,7 +284,8 @@ impl Method {
         let started = registry.counter("grpc_server_started_total", help, &labels);
         let help = "The latency of RPCs.";
         let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
-        Method { started, handled, took: extensive.then(took), durations: None }
+        let is_short = kind == "unary" && !WAITING.contains(&method.name());
+        Method { is_short, started, handled, took: extensive.then(took), durations: None }
     }
 
     /// Counts the start of a call.

@@ -23,7 +23,7 @@ use raft_driver::queues::Notice;
 use raft_net::tls::Tls;
 use raft_replica::{Observer, Span};
 
-use crate::limits::OpenRequests;
+use crate::clients::Clients;
 use crate::otlp::Traces;
 
 pub use grpc::{Counted, Methods};
@@ -77,7 +77,7 @@ pub struct Metrics {
     methods: Methods,
     /// All alarms that were ever raised.
     known_alarms: Mutex<BTreeSet<Alarm>>,
-    open_requests: Arc<OpenRequests>,
+    clients: Arc<Clients>,
     /// The duration of each worker's runs.
     runs: [Histogram; Worker::ALL.len()],
     /// The runs of the log and apply workers again, under etcd's names for fsync and commit.
@@ -122,7 +122,7 @@ impl Metrics {
         Metrics {
             methods: Methods::new(&registry, extensive),
             known_alarms: Mutex::default(),
-            open_requests: Arc::default(),
+            clients: Arc::default(),
             runs,
             log_runs: registry.seconds(
                 "etcd_disk_wal_fsync_duration_seconds",
@@ -232,6 +232,7 @@ impl Metrics {
             Ok(versions) => gauges::set_format_versions(&self.registry, versions),
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
+        gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
         self.render_status(&client.status())
     }
 
@@ -239,6 +240,7 @@ impl Metrics {
     /// Call it every few seconds.
     pub fn upkeep(&self) {
         self.registry.upkeep();
+        self.clients.sample();
     }
 
     /// The counters of the gRPC methods.
@@ -246,9 +248,9 @@ impl Metrics {
         &self.methods
     }
 
-    /// The open client requests.
-    pub fn open_requests(&self) -> Arc<OpenRequests> {
-        Arc::clone(&self.open_requests)
+    /// The connected clients.
+    pub(crate) fn clients(&self) -> &Arc<Clients> {
+        &self.clients
     }
 
     /// The client traffic counters.
@@ -306,7 +308,7 @@ impl Metrics {
         let mut known = self.known_alarms.lock().unwrap_or_else(PoisonError::into_inner);
         gauges::set_alarms(&self.registry, &mut known, &status.alarms);
         gauges::set_process(&self.registry);
-        gauges::set_open_requests(&self.registry, &self.open_requests);
+        gauges::set_clients(&self.registry, &self.clients);
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
         self.registry.render()
     }

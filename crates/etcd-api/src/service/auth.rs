@@ -17,7 +17,7 @@ use crate::status;
 
 /// Logins, users and roles.
 pub struct AuthService {
-    context: Context,
+    context: Arc<Context>,
     authenticator: Arc<Authenticator>,
 }
 
@@ -25,7 +25,7 @@ type Reply<T> = Result<Response<T>, Status>;
 type Header = Option<wire::ResponseHeader>;
 
 impl AuthService {
-    pub fn new(context: Context, authenticator: Arc<Authenticator>) -> AuthService {
+    pub fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> AuthService {
         AuthService { context, authenticator }
     }
 

@@ -3,6 +3,8 @@
 //! `peer_ur_ls` is the generated name of the field `peerURLs`. Memberships have no revision, so the
 //! headers of all responses have revision 0.
 
+use std::sync::Arc;
+
 use kv_service::{Consistency, Error};
 use proto::etcdserverpb::{self as wire, cluster_server::Cluster};
 use raft_core::NodeId;
@@ -14,11 +16,11 @@ use crate::{convert, status};
 
 /// Lists and changes the members of the cluster.
 pub struct ClusterService {
-    context: Context,
+    context: Arc<Context>,
 }
 
 impl ClusterService {
-    pub fn new(context: Context) -> ClusterService {
+    pub fn new(context: Arc<Context>) -> ClusterService {
         ClusterService { context }
     }
 }

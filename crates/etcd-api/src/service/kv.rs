@@ -1,32 +1,32 @@
 //! The service `etcdserverpb.KV`.
 
+use std::sync::Arc;
+
 use kv_service::Consistency;
 use kv_statemachine::codec::requests;
+use kv_statemachine::{KeyRange, RequestOp, TxnRequest};
 use proto::etcdserverpb::{self as wire, kv_server::Kv};
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::range_stream::Chunks;
 use super::{Context, OnLearner, range_stream};
-use crate::limits::UnreadBytes;
+use crate::messages::stream_response;
 use crate::{convert, status};
 
 /// Reads and writes keys.
-///
-/// In each method, `unread` counts the response bytes that the client has not read yet. Too many
-/// cause its requests to be rejected.
 pub struct KvService {
-    context: Context,
+    context: Arc<Context>,
 }
 
 impl KvService {
-    pub fn new(context: Context) -> KvService {
+    pub fn new(context: Arc<Context>) -> KvService {
         KvService { context }
     }
 }
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    type RangeStreamStream = Chunks;
+    type RangeStreamStream = BoxStream<wire::RangeStreamResponse>;
 
     async fn range(
         &self,
@@ -34,30 +34,21 @@ impl Kv for KvService {
     ) -> Result<Response<wire::RangeResponse>, Status> {
         let context = self.context.admit(&request, on_learner(request.get_ref()))?;
         let consistency = consistency(request.get_ref().serializable);
-        let unread = UnreadBytes::of(request.extensions());
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
-        let client = &context.client;
-        let prepared = client.prepare_range(range, consistency).await.map_err(status::of_error)?;
-        let permit =
-            if prepared.is_large() { Some(context.read_permit(&unread).await?) } else { None };
-        let (result, permit) =
-            client.read_range(prepared, permit).await.map_err(status::of_error)?;
+        context.describe(&range.range);
+        let served = context.client.serve_range(range, consistency).await;
+        let result = context.hold(served.map_err(status::of_error)?);
         context.metrics.count_range();
         let header = context.header(result.revision);
-        let response = context.respond(convert::range_response(result, header), &unread);
-        // The response is counted as unread now; see `Context::read_permit`.
-        drop(permit);
-        Ok(response)
+        Ok(Response::new(convert::range_response(result, header)))
     }
 
     async fn range_stream(
         &self,
         request: Request<wire::RangeRequest>,
-    ) -> Result<Response<Chunks>, Status> {
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
-        let chunks = range_stream::start(context.into_owned(), request.into_inner(), unread);
-        chunks.map(Response::new)
+        range_stream::start(context, request.into_inner()).map(stream_response)
     }
 
     async fn put(
@@ -65,12 +56,12 @@ impl Kv for KvService {
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::PutResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
         let put = requests::put(request.into_inner());
-        let result = context.client.put_with(put).await;
-        let result = result.map_err(|error| context.write_error(error))?;
+        context.describe(&KeyRange::single(put.key.clone()));
+        let served = context.client.serve_put(put).await;
+        let result = context.hold(served.map_err(|error| context.write_error(error))?);
         let header = context.header(result.revision);
-        Ok(context.respond(convert::put_response(result, header), &unread))
+        Ok(Response::new(convert::put_response(result, header)))
     }
 
     async fn delete_range(
@@ -78,18 +69,12 @@ impl Kv for KvService {
         request: Request<wire::DeleteRangeRequest>,
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
         let delete = requests::delete_range(request.into_inner());
-        let prepared = context.client.prepare_deletion(delete).await;
-        let prepared = prepared.map_err(|error| context.write_error(error))?;
-        let permit = context.txn_permit(&unread, prepared.read_size).await?;
-        let result = context.client.execute_deletion(prepared).await;
-        let result = result.map_err(|error| context.write_error(error))?;
+        context.describe(&delete.range);
+        let served = context.client.serve_delete_range(delete).await;
+        let result = context.hold(served.map_err(|error| context.write_error(error))?);
         let header = context.header(result.revision);
-        let result = convert::delete_range_response(result, header);
-        let response = context.respond(result, &unread);
-        drop(permit);
-        Ok(response)
+        Ok(Response::new(convert::delete_range_response(result, header)))
     }
 
     async fn txn(
@@ -97,19 +82,14 @@ impl Kv for KvService {
         request: Request<wire::TxnRequest>,
     ) -> Result<Response<wire::TxnResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
         let consistency = consistency(requests::is_serializable(request.get_ref()));
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::of_kv_error)?;
-        let prepared = context.client.prepare_txn(txn, consistency).await;
-        let prepared = prepared.map_err(|error| context.write_error(error))?;
-        let permit = context.txn_permit(&unread, prepared.read_size).await?;
-        let result = context.client.execute_txn(prepared, permit).await;
-        let (result, permit) = result.map_err(|error| context.write_error(error))?;
+        first_keys(&txn).inspect(|keys| context.describe(keys));
+        let served = context.client.serve_txn(txn, consistency).await;
+        let result = context.hold(served.map_err(|error| context.write_error(error))?);
         let header = context.header(result.revision);
-        let response = context.respond(convert::txn_response(result, header), &unread);
-        drop(permit);
-        Ok(response)
+        Ok(Response::new(convert::txn_response(result, header)))
     }
 
     async fn compact(
@@ -122,6 +102,19 @@ impl Kv for KvService {
         let result = result.map_err(|error| context.write_error(error))?;
         let header = Some(context.header(result.revision));
         Ok(Response::new(wire::CompactionResponse { header }))
+    }
+}
+
+/// The keys of a transaction's first comparison, or else of its first step.
+fn first_keys(txn: &TxnRequest) -> Option<KeyRange> {
+    match (txn.compare.first(), txn.success.first()) {
+        (Some(compare), _) => Some(compare.range.clone()),
+        (None, step) => match step? {
+            RequestOp::Range(read) => Some(read.range.clone()),
+            RequestOp::Put(put) => Some(KeyRange::single(put.key.clone())),
+            RequestOp::DeleteRange(delete) => Some(delete.range.clone()),
+            RequestOp::Txn(txn) => first_keys(txn),
+        },
     }
 }
 

@@ -1,45 +1,33 @@
 //! The service `etcdserverpb.Lease`.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use budget::Permit;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use kv_service::server::Renewals;
 use kv_statemachine::codec::requests;
 use proto::etcdserverpb::{self as wire, lease_server::Lease};
-use tokio::sync::{Semaphore, mpsc};
-use tokio_util::task::AbortOnDropHandle;
 use tonic::codegen::BoxStream;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Context, OnLearner};
-use crate::limits::{Overloaded, RenewalStreams, UnreadBytes};
+use super::{CallContext, Context, OnLearner, StreamEnd};
+use crate::messages::stream_response;
 use crate::status;
-
-/// The maximum number of keep-alive streams across all connections.
-const MAX_STREAMS: usize = 50_000;
-
-/// How many renewals one stream may have in flight. The next request is read when one completes.
-const MAX_RENEWALS: usize = 64;
 
 /// The TTL that `LeaseTimeToLive` reports for a lease that does not exist.
 const NO_LEASE: i64 = -1;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseService {
-    context: Context,
-    /// Limits the keep-alive streams. They stay open, so they do not count as requests.
-    streams: Arc<Semaphore>,
+    context: Arc<Context>,
 }
 
 impl LeaseService {
-    pub fn new(context: Context) -> LeaseService {
-        LeaseService { context, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+    pub fn new(context: Arc<Context>) -> LeaseService {
+        LeaseService { context }
     }
 }
-
-/// A renewal in flight.
-type Renewal = AbortOnDropHandle<Result<wire::LeaseKeepAliveResponse, Status>>;
 
 #[tonic::async_trait]
 impl Lease for LeaseService {
@@ -77,18 +65,20 @@ impl Lease for LeaseService {
         request: Request<Streaming<wire::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let of_connection = RenewalStreams::of(request.extensions()).admit();
-        let of_connection = of_connection.map_err(|Overloaded| status::too_many_requests())?;
-        let permit = Arc::clone(&self.streams).try_acquire_owned();
-        let permit = permit.map_err(|_| status::too_many_requests())?;
-        let (sender, responses) = mpsc::channel(1);
-        let end = context.end_of_stream(request.metadata());
-        let context = context.into_owned();
-        tokio::spawn(async move {
-            serve_renewals(context, request.into_inner(), end, sender).await;
-            drop((permit, of_connection));
+        let memory = context.call.connection.accounts.calls.empty_permit();
+        let keep_alive = KeepAlive {
+            memory,
+            end: context.end_of_stream(request.metadata()),
+            renewals: context.client.renewals(),
+            requests: request.into_inner(),
+            outcome: None,
+            context,
+        };
+        let batches = stream::try_unfold(keep_alive, async |mut keep_alive| {
+            let batch = keep_alive.next().await?;
+            Ok::<_, Status>(batch.map(|batch| (stream::iter(batch).map(Ok), keep_alive)))
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        Ok(stream_response(batches.try_flatten()))
     }
 
     async fn lease_time_to_live(
@@ -96,20 +86,17 @@ impl Lease for LeaseService {
         request: Request<wire::LeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let client = &context.client;
         let time = client.lease_time(id).await.map_err(status::of_error)?;
-        let (mut found, mut permit) = (time.map(|time| (time, Vec::new())), None);
+        let mut found = time.map(|time| (time, Vec::new()));
         if let Some((time, _)) = found
             && keys
         {
             // The TTL comes from the leader, but the keys come from this node, which may lag.
             client.ready().await.map_err(status::of_error)?;
-            permit = Some(context.read_permit(&unread).await?);
-            let (read, returned_permit) =
-                client.read_lease_keys(id, permit).await.map_err(status::of_error)?;
-            (found, permit) = (read.map(|keys| (time, keys)), returned_permit);
+            let served = client.serve_lease_keys(id).await.map_err(status::of_error)?;
+            found = context.hold(served).map(|keys| (time, keys));
         }
         let header = Some(context.header(client.revision()));
         let response = match found {
@@ -124,9 +111,7 @@ impl Lease for LeaseService {
                 wire::LeaseTimeToLiveResponse { header, id, ttl: NO_LEASE, ..Default::default() }
             }
         };
-        let response = context.respond(response, &unread);
-        drop(permit);
-        Ok(response)
+        Ok(Response::new(response))
     }
 
     async fn lease_leases(
@@ -134,15 +119,11 @@ impl Lease for LeaseService {
         request: Request<wire::LeaseLeasesRequest>,
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let unread = UnreadBytes::of(request.extensions());
-        let permit = context.read_permit(&unread).await?;
         let client = &context.client;
-        let (leases, permit) = client.read_leases(Some(permit)).await.map_err(status::of_error)?;
+        let leases = context.hold(client.serve_leases().await.map_err(status::of_error)?);
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
         let header = Some(context.header(client.revision()));
-        let response = context.respond(wire::LeaseLeasesResponse { header, leases }, &unread);
-        drop(permit);
-        Ok(response)
+        Ok(Response::new(wire::LeaseLeasesResponse { header, leases }))
     }
 }
 
@@ -150,57 +131,59 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Renews a lease for each request on a stream, several at a time, and responds in request order.
-async fn serve_renewals(
-    context: Context,
-    mut requests: Streaming<wire::LeaseKeepAliveRequest>,
-    end: impl Future<Output = Status>,
-    responses: mpsc::Sender<Result<wire::LeaseKeepAliveResponse, Status>>,
-) {
-    let mut end = std::pin::pin!(end);
-    let mut renewals: VecDeque<Renewal> = VecDeque::new();
-    let mut is_open = true;
-    while is_open || !renewals.is_empty() {
-        let response = tokio::select! {
-            status = &mut end => Err(status),
-            request = requests.message(), if is_open && renewals.len() < MAX_RENEWALS => {
-                match request {
-                    Ok(Some(request)) => {
-                        let renewal = tokio::spawn(renew(context.clone(), request.id));
-                        renewals.push_back(AbortOnDropHandle::new(renewal));
-                        continue;
-                    }
-                    Ok(None) => {
-                        is_open = false;
-                        continue;
-                    }
-                    Err(status) => Err(status),
-                }
-            }
-            response = first(&mut renewals) => response,
-            // The client has disconnected.
-            () = responses.closed() => return,
+/// A stream's own memory covers this many renewals and their responses. Each further step takes
+/// [`STEP_BYTES`].
+const RENEWALS_PER_STEP: u64 = 32;
+const STEP_BYTES: u64 = 4 << 10;
+
+/// A keep-alive stream. It renews all leases whose requests have arrived in one batch.
+struct KeepAlive {
+    context: CallContext,
+    requests: Streaming<wire::LeaseKeepAliveRequest>,
+    renewals: Renewals,
+    /// For the largest batch so far.
+    memory: Permit,
+    /// How the stream ends once the pending renewals are served. No more requests are read.
+    outcome: Option<Result<(), Status>>,
+    end: StreamEnd,
+}
+
+impl KeepAlive {
+    /// The responses of the next batch, which may be empty; `None` at the end of the stream.
+    async fn next(&mut self) -> Result<Option<Vec<wire::LeaseKeepAliveResponse>>, Status> {
+        let KeepAlive { context, requests, renewals, memory, outcome, end } = self;
+        let mut has_room = |count: usize| {
+            memory.try_resize(memory.amount().max(count as u64 / RENEWALS_PER_STEP * STEP_BYTES))
         };
-        let is_last = response.is_err();
-        if responses.send(response).await.is_err() || is_last {
-            return;
+        let renew = async {
+            while outcome.is_none() && !renewals.is_full() && has_room(renewals.len()) {
+                let request = match renewals.is_empty() {
+                    true => Some(requests.message().await),
+                    false => requests.message().now_or_never(),
+                };
+                *outcome = match request {
+                    Some(Ok(Some(request))) => {
+                        renewals.add(request.id).await.map_err(status::of_error).err().map(Err)
+                    }
+                    Some(ended) => Some(ended.map(drop)),
+                    None => break,
+                };
+            }
+            if renewals.is_empty() {
+                return outcome.take().unwrap_or(Ok(())).map(|()| None);
+            }
+            // As in etcd, the header has the revision from before the renewal. At that revision, the
+            // lease still exists.
+            let header = Some(context.header(context.client.revision()));
+            let renewed = renewals.send().await.map_err(status::of_error)?.into_iter();
+            let ttls = renewed.map(|(id, time)| (id, time.map_or(0, |time| seconds(time.ttl))));
+            Ok(Some(
+                ttls.map(|(id, ttl)| wire::LeaseKeepAliveResponse { header, id, ttl }).collect(),
+            ))
+        };
+        tokio::select! {
+            status = end => Err(status),
+            batch = renew => batch,
         }
     }
-}
-
-/// Waits for the first renewal, and removes it.
-async fn first(renewals: &mut VecDeque<Renewal>) -> Result<wire::LeaseKeepAliveResponse, Status> {
-    let Some(renewal) = renewals.front_mut() else { return std::future::pending().await };
-    let response = renewal.await;
-    renewals.pop_front();
-    response.unwrap_or_else(|_| Err(status::stopped()))
-}
-
-async fn renew(context: Context, id: i64) -> Result<wire::LeaseKeepAliveResponse, Status> {
-    // As in etcd, the header has the revision from before the renewal. At that revision, the lease
-    // still exists.
-    let header = Some(context.header(context.client.revision()));
-    let renewed = context.client.renew_lease(id).await;
-    let ttl = renewed.map_err(status::of_error)?.map_or(0, seconds);
-    Ok(wire::LeaseKeepAliveResponse { header, id, ttl })
 }

@@ -1,20 +1,22 @@
 //! The services `v3lockpb.Lock` and `v3electionpb.Election`.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use kv_service::Client;
+use futures_util::stream;
 use kv_service::server::{LockKey, keys_below};
+use kv_service::{Client, ElectionObserver};
 use kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
 use proto::v3electionpb::{self as wire, election_server::Election};
 use proto::v3lockpb::{
     LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock,
 };
-use tokio::sync::mpsc;
 use tonic::codegen::BoxStream;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner};
+use super::{CallContext, Context, OnLearner, StreamEnd};
 use crate::convert;
+use crate::messages::stream_response;
 use crate::status::of_lock_error;
 
 /// The TTL of the lease granted to a client that supplies none. As in etcd, it is never renewed.
@@ -23,11 +25,11 @@ const TTL_SECONDS: i64 = 60;
 /// Locks and elections for clients that cannot build them from transactions and watches.
 #[derive(Clone)]
 pub struct LockService {
-    context: Context,
+    context: Arc<Context>,
 }
 
 impl LockService {
-    pub fn new(context: Context) -> LockService {
+    pub fn new(context: Arc<Context>) -> LockService {
         LockService { context }
     }
 }
@@ -124,7 +126,7 @@ impl Election for LockService {
     ) -> Result<Response<wire::LeaderResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
-        let (revision, elected) = elected.map_err(of_lock_error)?;
+        let (revision, elected) = context.hold(elected.map_err(of_lock_error)?);
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(context.header(revision));
         Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
@@ -136,31 +138,18 @@ impl Election for LockService {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
-        let (sender, responses) = mpsc::channel(1);
-        let context = context.into_owned();
-        let mut observer = context.client.observe(request.into_inner().name);
-        let observe = async move {
-            let mut end = std::pin::pin!(end);
-            loop {
-                let response = tokio::select! {
-                    () = sender.closed() => return,
-                    status = &mut end => Err(status),
-                    elected = observer.next_with_revision() => match elected {
-                        Ok((revision, elected)) => Ok(wire::LeaderResponse {
-                            header: Some(context.header(revision)),
-                            kv: Some(convert::key_value(elected)),
-                        }),
-                        Err(error) => Err(of_lock_error(error)),
-                    },
+        let observer = context.client.observe(request.into_inner().name);
+        let next =
+            async |(context, mut observer, mut end): (CallContext, ElectionObserver, StreamEnd)| {
+                let (revision, elected) = tokio::select! {
+                    status = &mut end => return Err(status),
+                    elected = observer.next_with_revision() => elected.map_err(of_lock_error)?,
                 };
-                let is_last = response.is_err();
-                if sender.send(response).await.is_err() || is_last {
-                    return;
-                }
-            }
-        };
-        tokio::spawn(observe);
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+                let (header, kv) =
+                    (Some(context.header(revision)), Some(convert::key_value(elected)));
+                Ok(Some((wire::LeaderResponse { header, kv }, (context, observer, end))))
+            };
+        Ok(stream_response(stream::try_unfold((context, observer, end), next)))
     }
 
     async fn resign(

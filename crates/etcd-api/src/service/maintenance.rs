@@ -1,5 +1,7 @@
 //! The service `etcdserverpb.Maintenance`.
 
+use std::sync::Arc;
+
 use futures_util::stream;
 use kv_service::{Client, Consistency, Error, NodeStatus};
 use kv_statemachine::Alarm;
@@ -20,11 +22,11 @@ const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that 
 
 /// Status, alarms and maintenance, for operators.
 pub struct MaintenanceService {
-    context: Context,
+    context: Arc<Context>,
 }
 
 impl MaintenanceService {
-    pub fn new(context: Context) -> MaintenanceService {
+    pub fn new(context: Arc<Context>) -> MaintenanceService {
         MaintenanceService { context }
     }
 

@@ -10,24 +10,23 @@ mod monitor;
 mod range_stream;
 mod watch;
 
-use std::borrow::Cow;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::server::{Identity, ReadSize};
+use kv_service::server::{Identity, Served};
 use kv_service::{Client, Error, Header};
-use prost::Message;
+use kv_statemachine::KeyRange;
 use proto::etcdserverpb::ResponseHeader;
 use raft_core::RoleName;
 use raft_replica::Leadership;
 use tokio::sync::watch::Receiver;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
-use crate::limits::{Overloaded, RequestLimits, UnreadBytes, UnreadResponse};
+use crate::call::Call;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::{convert, status};
@@ -44,19 +43,9 @@ pub use watch::WatchService;
 /// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
 
-/// How many large reads run concurrently. More would only wait for the reader threads.
-///
-/// A linearizable read acquires its permit only after the leader has responded. Otherwise, without
-/// a leader, waiting reads would hold all permits and block serializable reads too.
-const LARGE_READS: usize = 8;
-
-/// How many writes with large reads run concurrently.
-const LARGE_TXNS: usize = 8;
-
 /// What all services share.
-#[derive(Clone)]
 pub struct Context {
-    /// The node's client. It is anonymous unless this context comes from [`Context::admit`].
+    /// An anonymous client of the node. A call has its own, [`CallContext::client`].
     pub client: Client,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
@@ -68,13 +57,40 @@ pub struct Context {
     pub watch_progress_interval: Duration,
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
-    read_permits: Arc<Semaphore>,
-    txn_permits: Arc<Semaphore>,
-    limits: RequestLimits,
     leadership: Receiver<Leadership>,
     identity: Header,
     /// Cancelled when the server stops.
     stop: CancellationToken,
+}
+
+/// The context of one call.
+pub struct CallContext {
+    /// Acts as the caller, within the accounts of its connection.
+    pub client: Client,
+    pub call: Arc<Call>,
+    shared: Arc<Context>,
+}
+
+impl Deref for CallContext {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.shared
+    }
+}
+
+impl CallContext {
+    /// Records the keys of the request, in case it is slow.
+    pub fn describe(&self, keys: &KeyRange) {
+        self.call.describe(|summary| summary.set_keys(keys));
+    }
+
+    /// Returns a response, whose permit is kept until the response is sent.
+    pub fn hold<T>(&self, served: Served<T>) -> T {
+        self.call.hold(served.memory);
+        self.call.describe(|summary| summary.applied_in = served.took);
+        served.response
+    }
 }
 
 /// Resolves, with the reason, when a long-lived stream must end.
@@ -106,20 +122,17 @@ impl Context {
             message_bytes: options.message_bytes(),
             watch_progress_interval: options.watch_progress_interval,
             metrics,
-            read_permits: Arc::new(Semaphore::new(LARGE_READS)),
-            txn_permits: Arc::new(Semaphore::new(LARGE_TXNS)),
-            limits: options.limits(),
             stop,
         }
     }
 
     /// Rejects a request that a learner does not serve, or that requires a leader while there is
-    /// none. Returns the context whose client acts as the caller.
+    /// none.
     pub fn admit<T>(
-        &self,
+        self: &Arc<Context>,
         request: &Request<T>,
         on_learner: OnLearner,
-    ) -> Result<Cow<'_, Context>, Status> {
+    ) -> Result<CallContext, Status> {
         let leadership = *self.leadership.borrow();
         if leadership.role == RoleName::Learner && on_learner == OnLearner::Reject {
             return Err(status::learner());
@@ -127,10 +140,9 @@ impl Context {
         if leadership.leader.is_none() && requires_leader(request.metadata()) {
             return Err(status::no_leader());
         }
-        Ok(match request.extensions().get::<Client>() {
-            Some(client) => Cow::Owned(Context { client: client.clone(), ..self.clone() }),
-            None => Cow::Borrowed(self),
-        })
+        let call = Arc::clone(Call::of(request.extensions()));
+        let client = call.client(request.extensions().get().unwrap_or(&self.client));
+        Ok(CallContext { client, call, shared: Arc::clone(self) })
     }
 
     /// Waits until a long-lived stream must end, and returns the status for its client. That
@@ -148,56 +160,6 @@ impl Context {
         })
     }
 
-    /// Waits for a permit for a large read. The read must hold it until its response is counted in
-    /// [`UnreadBytes`]. This bounds the data read for clients that do not read their responses,
-    /// however many requests they send concurrently.
-    pub async fn read_permit(&self, unread: &UnreadBytes) -> Result<OwnedSemaphorePermit, Status> {
-        self.acquire(&self.read_permits, unread).await
-    }
-
-    /// Like [`Context::read_permit`], for a delete or a transaction. Small reads need no permit.
-    pub async fn txn_permit(
-        &self,
-        unread: &UnreadBytes,
-        read_size: ReadSize,
-    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
-        match read_size {
-            ReadSize::Small => Ok(None),
-            ReadSize::LargeWithWrites => self.acquire(&self.txn_permits, unread).await.map(Some),
-            ReadSize::LargeReadOnly => self.acquire(&self.read_permits, unread).await.map(Some),
-        }
-    }
-
-    async fn acquire(
-        &self,
-        permits: &Arc<Semaphore>,
-        unread: &UnreadBytes,
-    ) -> Result<OwnedSemaphorePermit, Status> {
-        let permit = Arc::clone(permits).acquire_owned().await;
-        let permit = permit.map_err(|_closed| status::of_error(Error::Stopped))?;
-        let open = self.metrics.open_requests();
-        let checked = open.admit_large_response(unread.get(), &self.limits);
-        checked.map_err(|Overloaded| status::too_many_requests())?;
-        Ok(permit)
-    }
-
-    /// A response that counts as unread until the client has read it.
-    pub fn respond<T: Message>(&self, message: T, unread: &Arc<UnreadBytes>) -> Response<T> {
-        let counted = self.count_unread(&message, unread);
-        let mut response = Response::new(message);
-        response.extensions_mut().insert(Arc::new(counted));
-        response
-    }
-
-    /// Counts a message as unread until the returned value is dropped.
-    pub fn count_unread(
-        &self,
-        message: &impl Message,
-        unread: &Arc<UnreadBytes>,
-    ) -> UnreadResponse {
-        UnreadResponse::new(&self.metrics.open_requests(), unread, message.encoded_len() as u64)
-    }
-
     /// The header of a response at a revision.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         let term = self.leadership.borrow().term;
@@ -211,6 +173,7 @@ impl Context {
             Error::Request(_)
             | Error::TooLarge
             | Error::TooManyRequests
+            | Error::ReadTooLarge { .. }
             | Error::ResponseTooLarge { .. } => {}
             _ => self.metrics.count_failed_proposal(),
         }

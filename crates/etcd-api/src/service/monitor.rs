@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};
+use crate::clients::ClientLoad;
 use crate::metrics::{Durations, Metrics};
 use crate::status;
 use crate::version::BALSA_VERSION;
@@ -49,7 +50,7 @@ const PARTS: u64 = 1000;
 
 /// Reports what a cluster is doing.
 pub struct MonitorService {
-    context: Context,
+    context: Arc<Context>,
     writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
     /// The last result, which is still served during a recount.
     space: watch::Sender<Option<Arc<Space>>>,
@@ -65,7 +66,7 @@ struct Space {
 }
 
 impl MonitorService {
-    pub fn new(context: Context) -> MonitorService {
+    pub fn new(context: Arc<Context>) -> MonitorService {
         let metrics = Arc::clone(&context.metrics);
         let encode = move |client: &Client| {
             Bytes::from(member_status(&client.status(), &metrics).encode_to_vec())
@@ -117,7 +118,7 @@ impl MonitorService {
         }
         let read =
             |view: &KvView| view.recent_writes().map_err(|error| Error::Storage(error.to_string()));
-        let (writes, _) = self.context.client.read_latest(None, read).await?;
+        let writes = self.context.client.read_latest(read).await?;
         let writes = Arc::new(writes);
         *last = Some((Instant::now(), Arc::clone(&writes)));
         Ok(writes)
@@ -158,7 +159,7 @@ async fn count_space(client: &Client) -> Result<Space, Error> {
             let next = view.count_space(&start, &mut counter);
             Ok((next.map_err(|error| Error::Storage(error.to_string()))?, counter))
         };
-        ((next, counter), _) = client.read_latest(None, read).await?;
+        (next, counter) = client.read_latest(read).await?;
         if next.is_some() {
             sleep(batch_began.elapsed()).await;
         }
@@ -178,9 +179,14 @@ impl Monitor for MonitorService {
         let members = client.members(Consistency::Serializable).await.map_err(status::of_error)?;
         let alarms = client.alarms(Consistency::Serializable).await.map_err(status::of_error)?;
         let members = members.into_iter().map(|member| self.member(member, &alarms));
+        let mut members = join_all(members).await;
+        if !client.is_root() {
+            let statuses = members.iter_mut().filter_map(|member| member.status.as_mut());
+            statuses.for_each(|status| status.clients.clear());
+        }
         let header = client.header();
         Ok(Response::new(wire::MembersResponse {
-            members: join_all(members).await,
+            members,
             cluster: header.cluster,
             responder: header.member.0,
         }))
@@ -246,6 +252,21 @@ fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
         reads: Some(durations(&metrics.methods().reads)),
         writes: Some(durations(&metrics.methods().writes)),
         log_syncs: Some(durations(metrics.log_syncs())),
+        clients: metrics.clients().busiest().into_iter().map(client_load).collect(),
+    }
+}
+
+fn client_load(load: ClientLoad) -> wire::ClientLoad {
+    let ClientLoad { address, user, rates, watches, memory_bytes } = load;
+    let [requests_per_second, received_bytes_per_second, sent_bytes_per_second] = rates;
+    wire::ClientLoad {
+        address,
+        user,
+        requests_per_second,
+        received_bytes_per_second,
+        sent_bytes_per_second,
+        watches,
+        memory_bytes,
     }
 }
 

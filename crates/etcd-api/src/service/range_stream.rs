@@ -9,54 +9,36 @@
 //! sent in one chunk, because the first is only known after reading all of them. (etcd sorts each
 //! chunk separately, and so omits keys.)
 
-use std::sync::Arc;
-
-use kv_service::Consistency;
+use futures_util::{Stream, stream};
+use kv_service::{Consistency, Error};
 use kv_statemachine::codec::requests;
 use kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
 use proto::etcdserverpb as wire;
-use tokio::sync::mpsc;
 use tonic::Status;
-use tonic::codegen::BoxStream;
-use tonic::codegen::tokio_stream::StreamExt as _;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-use super::Context;
-use crate::limits::{UnreadBytes, UnreadResponse};
+use super::CallContext;
 use crate::{convert, status};
 
 /// The number of keys in the first chunk.
 const FIRST_KEYS: i64 = 10;
-/// How many chunks may be queued for a slow client before reading pauses.
-const QUEUE_LENGTH: usize = 2;
 
-/// The chunks of one response.
-pub type Chunks = BoxStream<wire::RangeStreamResponse>;
-
-/// A queued chunk. It counts as unread until it is dequeued.
-type QueuedChunk = (Result<wire::RangeStreamResponse, Status>, Option<UnreadResponse>);
-
-/// Streams a range in chunks.
+/// Streams a range in chunks. Each is read when the previous one has been sent.
 pub fn start(
-    context: Context,
+    context: CallContext,
     request: wire::RangeRequest,
-    unread: Arc<UnreadBytes>,
-) -> Result<Chunks, Status> {
+) -> Result<impl Stream<Item = Result<wire::RangeStreamResponse, Status>>, Status> {
     let is_serializable = request.serializable;
     let consistency =
         if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
     let request = requests::range(request).map_err(status::of_kv_error)?;
     check_range(&request).map_err(status::of_kv_error)?;
     check(&request)?;
-    let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
-    tokio::spawn(async move {
-        // Also stop when the client disconnects.
-        tokio::select! {
-            () = send_chunks(&context, request, consistency, &unread, &sender) => {}
-            () = sender.closed() => {}
-        }
-    });
-    Ok(Box::pin(ReceiverStream::new(receiver).map(|(chunk, _counted): QueuedChunk| chunk)))
+    let chunks = RangeChunks::new(context, request, consistency);
+    Ok(stream::try_unfold(Some(chunks), async |chunks: Option<RangeChunks>| {
+        let Some(mut chunks) = chunks else { return Ok(None) };
+        let (chunk, is_last) = chunks.next().await?;
+        Ok(Some((chunk, (!is_last).then_some(chunks))))
+    }))
 }
 
 /// Rejects revision filters, and sort orders other than ascending by key. The order `NONE` is
@@ -82,30 +64,10 @@ fn check(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-async fn send_chunks(
-    context: &Context,
-    request: RangeRequest,
-    consistency: Consistency,
-    unread: &Arc<UnreadBytes>,
-    sender: &mpsc::Sender<QueuedChunk>,
-) {
-    let mut chunks = RangeChunks::new(context, request);
-    loop {
-        // Only the first read needs to be linearizable; the others use its revision.
-        let consistency = if chunks.has_begun() { Consistency::Serializable } else { consistency };
-        let (chunk, is_last) = match chunks.next(consistency, unread).await {
-            Ok((chunk, counted, is_last)) => ((Ok(chunk), Some(counted)), is_last),
-            Err(status) => ((Err(status), None), true),
-        };
-        if sender.send(chunk).await.is_err() || is_last {
-            return;
-        }
-    }
-}
-
 /// The progress of a streamed range.
-struct RangeChunks<'a> {
-    context: &'a Context,
+struct RangeChunks {
+    context: CallContext,
+    consistency: Consistency,
     request: RangeRequest,
     /// How many keys may still be sent.
     left: i64,
@@ -117,34 +79,39 @@ struct RangeChunks<'a> {
     count: i64,
 }
 
-impl RangeChunks<'_> {
-    fn new(context: &Context, mut request: RangeRequest) -> RangeChunks<'_> {
+impl RangeChunks {
+    fn new(
+        context: CallContext,
+        mut request: RangeRequest,
+        consistency: Consistency,
+    ) -> RangeChunks {
         let left = if request.limit > 0 { request.limit } else { i64::MAX };
         // Keys that are sorted by another field come in one chunk.
         if request.sort_target == SortTarget::Key {
             request.limit = FIRST_KEYS.min(left);
         }
-        RangeChunks { context, request, left, sent: 0, began_at: 0, count: 0 }
+        RangeChunks { context, consistency, request, left, sent: 0, began_at: 0, count: 0 }
     }
 
     fn has_begun(&self) -> bool {
         self.began_at != 0
     }
 
-    /// The next chunk, counted as unread, and whether it is the last one.
-    async fn next(
-        &mut self,
-        consistency: Consistency,
-        unread: &Arc<UnreadBytes>,
-    ) -> Result<(wire::RangeStreamResponse, UnreadResponse, bool), Status> {
-        let client = &self.context.client;
-        let prepared = client
-            .prepare_range(self.request.clone(), consistency)
-            .await
-            .map_err(status::of_error)?;
-        let permit = self.context.read_permit(unread).await?;
-        let (response, _permit) =
-            client.read_range(prepared, Some(permit)).await.map_err(status::of_error)?;
+    /// The next chunk, and whether it is the last one.
+    async fn next(&mut self) -> Result<(wire::RangeStreamResponse, bool), Status> {
+        let response = loop {
+            match self.context.client.serve_range(self.request.clone(), self.consistency).await {
+                // Large values may follow many small ones.
+                Err(Error::ReadTooLarge { .. })
+                    if self.request.limit > 1 && self.request.sort_target == SortTarget::Key =>
+                {
+                    self.request.limit = (self.request.limit / 16).max(1);
+                }
+                served => break self.context.hold(served.map_err(status::of_error)?),
+            }
+        };
+        // Only the first read needs to be linearizable; the others use its revision.
+        self.consistency = Consistency::Serializable;
         if !self.has_begun() {
             self.context.metrics.count_range();
             self.began_at = response.revision;
@@ -166,9 +133,7 @@ impl RangeChunks<'_> {
             count: if is_last { self.count } else { 0 },
             kvs: convert::key_values(response.kvs),
         };
-        let chunk = wire::RangeStreamResponse { range_response: Some(chunk) };
-        let counted = self.context.count_unread(&chunk, unread);
-        Ok((chunk, counted, is_last))
+        Ok((wire::RangeStreamResponse { range_response: Some(chunk) }, is_last))
     }
 
     /// Continues after the last key, with a limit that brings the chunk size closer to the target.

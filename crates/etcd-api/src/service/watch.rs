@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
 
+use budget::Permit;
 use kv_service::Error;
 use kv_service::server::{NodeWatchStream, StreamItem};
 use kv_statemachine::auth::AuthError;
@@ -18,7 +20,8 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::watch_request::RequestUnion;
 
-use super::{Context, OnLearner, StreamEnd};
+use super::{CallContext, Context, OnLearner, StreamEnd};
+use crate::messages::stream_response;
 use crate::{convert, status};
 
 /// The id in responses that are not about a single watcher.
@@ -26,11 +29,11 @@ const NO_WATCHER: i64 = -1;
 
 /// Streams changes to keys.
 pub struct WatchService {
-    context: Context,
+    context: Arc<Context>,
 }
 
 impl WatchService {
-    pub fn new(context: Context) -> WatchService {
+    pub fn new(context: Arc<Context>) -> WatchService {
         WatchService { context }
     }
 }
@@ -47,15 +50,17 @@ impl Watch for WatchService {
         let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Response::new(Box::pin(Responses {
+        Ok(stream_response(Responses {
             end: context.end_of_stream(request.metadata()),
             watches: context.client.watch_stream(),
             fragmented: BTreeSet::new(),
             progress,
             responses: VecDeque::new(),
             requests: Some(request.into_inner()),
-            context: context.into_owned(),
-        })))
+            memory: Vec::new(),
+            counted: 0,
+            context,
+        }))
     }
 }
 
@@ -69,7 +74,7 @@ fn with_jitter(interval: Duration) -> Duration {
 
 /// The responses on one stream. Polling it also reads the client's requests.
 struct Responses {
-    context: Context,
+    context: CallContext,
     /// `None` once the client has closed its side. The watchers continue.
     requests: Option<Streaming<wire::WatchRequest>>,
     watches: NodeWatchStream,
@@ -79,7 +84,17 @@ struct Responses {
     progress: Interval,
     /// Responses that are not sent yet.
     responses: VecDeque<wire::WatchResponse>,
+    /// The permits for them.
+    memory: Vec<Permit>,
+    /// How many watchers are counted for the connection.
+    counted: u64,
     end: StreamEnd,
+}
+
+impl Drop for Responses {
+    fn drop(&mut self) {
+        self.context.call.connection.watches.subtract(self.counted);
+    }
 }
 
 impl Stream for Responses {
@@ -91,7 +106,7 @@ impl Stream for Responses {
     ) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            if let Some(response) = this.responses.pop_front() {
+            if let Some(response) = this.take_response() {
                 return Poll::Ready(Some(Ok(response)));
             }
             if let Poll::Ready(status) = this.end.as_mut().poll(context) {
@@ -108,8 +123,13 @@ impl Stream for Responses {
             }
             if let Poll::Ready(update) = this.watches.poll(context) {
                 match update {
-                    Ok(StreamItem::Update(update)) => this.on_update(update),
-                    Ok(StreamItem::Denied { watcher }) => this.deny(watcher),
+                    Ok(StreamItem::Update(update, memory)) => {
+                        this.memory = memory;
+                        this.on_update(update);
+                    }
+                    Ok(StreamItem::Denied { watcher }) => {
+                        this.end_watcher(watcher, AuthError::PermissionDenied.into())
+                    }
                     // On this code, clients log in again and resume their watches on a new stream.
                     Err(error) if error.auth().is_some() => {
                         return Poll::Ready(Some(Err(Status::unavailable(error.to_string()))));
@@ -126,6 +146,21 @@ impl Stream for Responses {
 }
 
 impl Responses {
+    /// Takes the next response, and leaves its permits with the call.
+    fn take_response(&mut self) -> Option<wire::WatchResponse> {
+        let (response, call) = (self.responses.pop_front()?, &self.context.call);
+        match self.memory.first_mut() {
+            Some(all) if response.fragment => call.hold(all.split(response.encoded_len() as u64)),
+            _ => self.memory.drain(..).for_each(|permit| call.hold(permit)),
+        }
+        if response.created || response.canceled {
+            let watchers = self.watches.watchers.ranges().len() as u64;
+            call.connection.watches.add(watchers);
+            call.connection.watches.subtract(std::mem::replace(&mut self.counted, watchers));
+        }
+        Some(response)
+    }
+
     fn handle(&mut self, request: wire::WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(request),
@@ -143,9 +178,9 @@ impl Responses {
         }
     }
 
-    fn deny(&mut self, id: i64) {
+    fn end_watcher(&mut self, id: i64, error: Error) {
         self.fragmented.remove(&id);
-        let cancel_reason = cancel_reason(&AuthError::PermissionDenied.into());
+        let cancel_reason = cancel_reason(&error);
         self.responses.push_back(wire::WatchResponse {
             canceled: true,
             cancel_reason,
@@ -200,6 +235,7 @@ impl Responses {
             WatchUpdate::Progress { watcher, revision } => {
                 self.responses.push_back(self.at(watcher.unwrap_or(NO_WATCHER), revision));
             }
+            WatchUpdate::TooLarge { watcher } => self.end_watcher(watcher, Error::EventsTooLarge),
             WatchUpdate::Compacted { watcher, compact_revision } => {
                 self.fragmented.remove(&watcher);
                 // As in etcd, the header has no revision.

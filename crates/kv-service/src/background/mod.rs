@@ -32,8 +32,6 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
             }
         }
     }
-    // All entries from before the start are applied now.
-    client.start_tokens();
     tracing::info!(name = attributes.name, "name and client URLs are published");
 }
 

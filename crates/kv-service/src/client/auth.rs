@@ -225,12 +225,7 @@ impl Client {
 impl Client {
     /// A client of the same node with another identity.
     pub fn with_identity(&self, identity: Identity) -> Client {
-        Client { inner: Arc::clone(&self.inner), identity: Arc::new(identity) }
-    }
-
-    /// Accepts simple tokens from now on. All entries from before the start must be applied.
-    pub(crate) fn start_tokens(&self) {
-        self.inner.auth.tokens.start();
+        Client { identity: Arc::new(identity), ..self.clone() }
     }
 
     /// Authorizes a read against the view that serves it.
@@ -303,7 +298,7 @@ impl Client {
         self.check_on(&self.inner.reader.view(), needs)
     }
 
-    fn check_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
+    pub(super) fn check_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
         if let Some(error) = self.identity.token_error
             && view.auth().status().is_enabled
             && needs.iter().any(|need| self.is_about_keys(view, need))
@@ -324,6 +319,11 @@ impl Client {
                     && view.authorize(&without_roles, std::slice::from_ref(need)).is_err()
             }
         }
+    }
+
+    /// Whether this client has the role `root`, or needs none, as far as this node knows.
+    pub fn is_root(&self) -> bool {
+        self.check_on(&self.inner.reader.view(), &[Need::Root]).is_ok()
     }
 
     fn is_restricted(&self) -> bool {

@@ -76,7 +76,7 @@ impl Client {
         }
         let view = self.inner.reader.view();
         self.authorize_on(&view, &[Need::Root])?;
-        let permit = Arc::clone(&self.inner.permits.backup).try_acquire_owned();
+        let permit = Arc::clone(&self.inner.backups).try_acquire_owned();
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 
         let (measured, size) = oneshot::channel();

@@ -29,7 +29,7 @@ impl Client {
     /// [`Error::Storage`] if the disk fails, [`Error::Stopped`] if the node stops.
     pub async fn defragment(&self) -> Result<(), Error> {
         self.authorize_root("").await?;
-        let lock = Arc::clone(&self.inner.permits.defragment).lock_owned().await;
+        let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
         let client = self.clone();
         let defragment = move || {
             let _lock = lock;

@@ -9,6 +9,13 @@
 //!   jobs/7/694d8a1f22b3c801   created in revision 12   has the lock
 //!   jobs/7/694d8a1f22b3c805   created in revision 15   waits for the first one
 //! ```
+//!
+//! # Cancelled calls
+//!
+//! Several calls with the same lease share one key, even on different members. A call that fails or
+//! is cancelled deletes the key only if it created the key, and nobody has written it since. A call
+//! that found the key writes it once before it succeeds. Otherwise this could happen: a call times
+//! out, its retry finds the key and returns the lock, and then the first call deletes the key.
 
 use std::future::pending;
 use std::time::Duration;
@@ -17,12 +24,12 @@ use bytes::Bytes;
 use kv_statemachine::watch::{EventKind, WatchRequest};
 use kv_statemachine::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KeyValue, KvError,
-    PutRequest, RangeRequest, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest,
-    TxnResponse,
+    Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortOrder, SortTarget,
+    TxnRequest, TxnResponse, check_txn,
 };
 use raft_replica::Trace;
 
-use super::{Client, Consistency, HeldLease, Watch};
+use super::{Client, Consistency, HeldLease, Served, Watch};
 use crate::error::Error;
 
 /// A guard for a lock, or for the leadership won in an election.
@@ -82,8 +89,8 @@ pub struct LockKey {
     pub revision: i64,
 }
 
-/// Deletes the key on drop, unless `lock_key` is `None`, so that a client that stops waiting for a
-/// lock leaves no key behind.
+/// Deletes a key that a call has created, so that a client that stops waiting for a lock leaves no
+/// key behind. Does nothing if `lock_key` is `None`, or if the key was written again.
 struct DeleteOnDrop {
     client: Client,
     lock_key: Option<LockKey>,
@@ -95,7 +102,9 @@ impl Drop for DeleteOnDrop {
         let client = self.client.clone();
         self.client.inner.runtime.spawn(async move {
             // If this fails, the key is deleted when its lease expires.
-            if let Err(error) = client.resign(&lock_key).await {
+            let is_unchanged = CompareOperand::ModRevision(lock_key.create_revision);
+            let request = only_if(equals(&lock_key.key, is_unchanged), delete(&lock_key.key));
+            if let Err(error) = client.txn(request, Consistency::Linearizable).await {
                 tracing::debug!(%error, "a key that waited for a lock is not deleted");
             }
         });
@@ -151,7 +160,8 @@ impl Client {
     }
 
     /// Creates a key under the name, and waits until it is the oldest one and so holds the lock.
-    /// Returns the key and the store's revision at that time. Dropping the future deletes the key.
+    /// Returns the key and the store's revision at that time. Dropping the future deletes the key,
+    /// unless it existed before.
     ///
     /// # Errors
     ///
@@ -162,41 +172,63 @@ impl Client {
         lease: i64,
         value: Bytes,
     ) -> Result<(LockKey, i64), Error> {
-        let key = key_of(name, lease);
-        let put = PutRequest { lease, ..PutRequest::of(key.clone(), value.clone()) };
-        let request = TxnRequest {
-            compare: vec![created_in(&key, 0)],
-            success: vec![RequestOp::Put(put)],
-            failure: vec![RequestOp::Range(RangeRequest::of(KeyRange::single(key.clone())))],
-        };
+        let put = PutRequest { lease, ..PutRequest::of(key_of(name, lease), value) };
+        let mut is_retry = false;
+        loop {
+            let (lock_key, mut created) = match self.enqueue(put.clone()).await {
+                Err(Error::Request(KvError::LeaseNotFound)) if is_retry => break,
+                enqueued => enqueued?,
+            };
+            self.wait_for_older(name, lock_key.create_revision).await?;
+            // The lease may have ended in the meantime.
+            let request = RangeRequest::of(KeyRange::single(lock_key.key.clone()));
+            let mut response = self.range(request, Consistency::Linearizable).await?;
+            let found =
+                response.kvs.pop().filter(|kv| kv.create_revision == lock_key.create_revision);
+            match found {
+                None if created.lock_key.is_some() => break,
+                // The call that created the key was cancelled, so this one creates its own.
+                None => {}
+                Some(kv)
+                    if created.lock_key.is_some() || (kv.version > 1 && kv.value == put.value) =>
+                {
+                    created.lock_key = None;
+                    return Ok((lock_key, response.revision));
+                }
+                Some(_) => match self.set_value(&lock_key, lease, put.value.clone()).await {
+                    Err(Error::NotElected) => {}
+                    revision => return Ok((lock_key, revision?)),
+                },
+            }
+            is_retry = true;
+        }
+        Err(Error::LockLost)
+    }
+
+    /// Creates a key unless it exists.
+    async fn enqueue(&self, put: PutRequest) -> Result<(LockKey, DeleteOnDrop), Error> {
+        let key = put.key.clone();
+        let read =
+            RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::single(key.clone())) };
+        let create = only_if(created_in(&key, 0), RequestOp::Put(put));
+        let request = TxnRequest { failure: vec![RequestOp::Range(read)], ..create };
+        check_txn(&request, u64::MAX)?;
+        let operation = Operation::Txn(request);
+        let admitted = self.admit_write(&operation).await?;
         let client = self.clone();
         // If the caller is gone, the result is dropped, and the key is deleted.
-        let created = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let response = client.txn(request, Consistency::Linearizable).await?;
+        let enqueued = self.inner.runtime.spawn(Trace::continue_in(async move {
+            let Response::Txn(response) = client.replicate(&operation, admitted).await?.response
+            else {
+                unreachable!("the response to a transaction is a txn response")
+            };
             let revision = response.revision;
-            let existing = found(response);
-            let create_revision = existing.as_ref().map_or(revision, |kv| kv.create_revision);
-            let lock_key = LockKey { key, create_revision, revision };
-            Ok::<_, Error>((
-                DeleteOnDrop { client, lock_key: Some(lock_key.clone()) },
-                lock_key,
-                existing,
-            ))
+            let existing = found(response).map(|kv| kv.create_revision);
+            let lock_key = LockKey { key, create_revision: existing.unwrap_or(revision), revision };
+            let created = existing.is_none().then(|| lock_key.clone());
+            Ok((lock_key, DeleteOnDrop { client, lock_key: created }))
         }));
-        let (mut delete_on_drop, lock_key, existing) =
-            created.await.unwrap_or(Err(Error::Stopped))?;
-        if existing.is_some_and(|kv| kv.value != value) {
-            self.set_value(&lock_key, lease, value).await?;
-        }
-        self.wait_for_older(name, lock_key.create_revision).await?;
-        // The lease may have ended in the meantime.
-        let request = RangeRequest::of(KeyRange::single(lock_key.key.clone()));
-        let response = self.range(request, Consistency::Linearizable).await?;
-        if response.kvs.first().is_none_or(|kv| kv.create_revision != lock_key.create_revision) {
-            return Err(Error::LockLost);
-        }
-        delete_on_drop.lock_key = None;
-        Ok((lock_key, response.revision))
+        enqueued.await.unwrap_or(Err(Error::Stopped))
     }
 
     /// Waits until all keys under a name that are older than a revision are deleted.
@@ -205,6 +237,7 @@ impl Client {
             // Watch only the newest of them, so that each deletion wakes one client.
             let request = RangeRequest {
                 limit: 1,
+                keys_only: true,
                 sort_order: SortOrder::Descend,
                 sort_target: SortTarget::Create,
                 max_create_revision: create_revision - 1,
@@ -248,9 +281,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
-        let range = KeyRange::single(lock_key.key.clone());
-        let delete = RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
-        Ok(self.if_not_deleted(lock_key, delete).await?.revision)
+        Ok(self.if_not_deleted(lock_key, delete(&lock_key.key)).await?.revision)
     }
 
     /// Executes the operation, if the key was not deleted since it was created.
@@ -259,11 +290,7 @@ impl Client {
         lock_key: &LockKey,
         operation: RequestOp,
     ) -> Result<TxnResponse, Error> {
-        let request = TxnRequest {
-            compare: vec![created_in(&lock_key.key, lock_key.create_revision)],
-            success: vec![operation],
-            failure: Vec::new(),
-        };
+        let request = only_if(created_in(&lock_key.key, lock_key.create_revision), operation);
         self.txn(request, Consistency::Linearizable).await
     }
 
@@ -272,15 +299,15 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn elected(&self, keys: &KeyRange) -> Result<(i64, Option<KeyValue>), Error> {
+    pub async fn elected(&self, keys: &KeyRange) -> Result<Served<(i64, Option<KeyValue>)>, Error> {
         let request = RangeRequest {
             limit: 1,
             sort_order: SortOrder::Ascend,
             sort_target: SortTarget::Create,
             ..RangeRequest::of(keys.clone())
         };
-        let response = self.range(request, Consistency::Linearizable).await?;
-        Ok((response.revision, response.kvs.into_iter().next()))
+        let served = self.serve_range(request, Consistency::Linearizable).await?;
+        Ok(served.map(|response| (response.revision, response.kvs.into_iter().next())))
     }
 }
 
@@ -311,7 +338,7 @@ impl ElectionObserver {
     pub async fn next_with_revision(&mut self) -> Result<(i64, KeyValue), Error> {
         loop {
             let Some(watch) = &mut self.watch else {
-                let (revision, elected) = self.client.elected(&self.keys).await?;
+                let (revision, elected) = self.client.elected(&self.keys).await?.response;
                 let (revision, elected) = match elected {
                     Some(elected) => (revision, elected),
                     None => match self.first_created(revision + 1).await? {
@@ -364,11 +391,22 @@ fn key_of(name: &Bytes, lease: i64) -> Bytes {
 }
 
 fn created_in(key: &Bytes, revision: i64) -> Compare {
-    Compare {
+    equals(key, CompareOperand::CreateRevision(revision))
+}
+
+fn equals(key: &Bytes, operand: CompareOperand) -> Compare {
+    Compare { range: KeyRange::single(key.clone()), result: CompareResult::Equal, operand }
+}
+
+fn only_if(condition: Compare, operation: RequestOp) -> TxnRequest {
+    TxnRequest { compare: vec![condition], success: vec![operation], failure: Vec::new() }
+}
+
+fn delete(key: &Bytes) -> RequestOp {
+    RequestOp::DeleteRange(DeleteRangeRequest {
         range: KeyRange::single(key.clone()),
-        result: CompareResult::Equal,
-        operand: CompareOperand::CreateRevision(revision),
-    }
+        prev_kv: false,
+    })
 }
 
 /// The key that a transaction has read, if it has read one.

@@ -1,15 +1,14 @@
 //! A node's in-process client. The gRPC services use it too.
 //!
 //! ```text
-//!   put ─▶ prepare_write ─▶ execute_write ─▶ NodeHandle::write ─▶ ReplicaHandle::write
-//!          authorizes and   checks alarms,   retries while there
-//!          measures it      size and space   is no leader
+//!   put ─▶ serve_write ─────────────────────────────▶ NodeHandle::write ─▶ ReplicaHandle::write
+//!          authorizes and measures it, waits for      retries while there
+//!          memory, checks alarms and disk space       is no leader
 //! ```
 //!
-//! Reads, transactions and deletions have two steps, so that a server can limit how many large
-//! ones run at a time. The first step (`prepare_…`) waits for a leader, the second one reads.
-//! The server acquires a permit in between. So a read that waits for a leader holds no permit,
-//! and serializable reads continue without a leader.
+//! Every client has [accounts](crate::memory) for memory and threads, and waits while it is over its
+//! share. The methods named `serve_…` also return the permit for their response, which a server keeps
+//! until the response is sent.
 
 mod auth;
 mod backup;
@@ -18,6 +17,8 @@ mod leases;
 mod locks;
 mod members;
 mod passwords;
+mod reads;
+mod renewals;
 mod tokens;
 mod versions;
 mod watch;
@@ -26,28 +27,28 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use budget::{Meter, Permit};
 use bytes::Bytes;
-use kv_statemachine::auth::{Access, Caller, Need, needs_of_txn};
-use kv_statemachine::limits::{MAX_ALARMS, MAX_REWRITTEN_BYTES};
+use kv_statemachine::auth::{Caller, needs_of_txn};
+use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
 use kv_statemachine::watch::WatchCounts;
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
-    DeleteRangeRequest, DeleteRangeResponse, HashKv, KeyRange, KeyValue, KvReader, KvView,
-    Operation, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response, StateHash,
-    TxnRequest, TxnResponse, check_delete_range, check_put, check_range, check_txn, codec,
-    cost_bytes,
+    DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvReader, KvView, Operation, PutRequest,
+    PutResponse, Reply, Response, TxnRequest, TxnResponse, WriteCost, check_delete_range,
+    check_put, check_txn, codec, cost_bytes,
 };
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_net::grpc::{DialError, PeerCounts};
-use raft_replica::{NodeHandle, ReplicaHandle, RunningNode, Trace};
+use raft_replica::{NodeHandle, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::calls;
 use crate::error::Error;
+use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
 use crate::space::SpaceLimiter;
 
 pub use auth::{Auditor, AuthSettings, Identity};
@@ -56,17 +57,16 @@ pub use leases::{HeldLease, LeaseCounts, LeaseTime};
 pub use locks::{ElectionObserver, HeldLock, LockKey, keys_below};
 pub(crate) use members::PublishedMembers;
 pub use passwords::network;
+pub use reads::Served;
+pub use renewals::Renewals;
 pub use versions::FormatVersions;
 pub use watch::{NodeWatchStream, StreamItem, Watch};
 
 use auth::NodeAuth;
-use leases::{LeaseQueue, Leases};
+use renewals::{LeaseQueue, Leases};
 
-/// How many writes are measured concurrently, on the slow-read pool. Measuring determines how many
-/// bytes a write would read and write.
-const MAX_CONCURRENT_MEASUREMENTS: usize = 4;
-/// How many hashes are computed concurrently, on the same pool.
-const MAX_CONCURRENT_HASHES: usize = 4;
+/// The memory that each step of a write takes while it is applied, in bytes.
+const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
 /// How often [`Client::compact`] checks whether a physical compaction is finished.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
@@ -159,11 +159,15 @@ impl NodeStatus {
 /// task. Writes go through the leader; reads are served by this node.
 ///
 /// A request that was certainly not executed, because there was no leader, is retried until its
-/// timeout. A request that may have been executed is never retried; the error says so.
+/// timeout. A request that may have been executed is never retried; the error says so. Under
+/// overload, requests wait for their turn.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
     identity: Arc<Identity>,
+    accounts: Arc<Accounts>,
+    /// How many copies of a response exist while it is being sent.
+    copies: u64,
 }
 
 impl Client {
@@ -175,6 +179,7 @@ impl Client {
         settings: ClientSettings,
     ) -> (Client, LeaseQueue) {
         let (leases, lease_queue) = Leases::new(settings.election_timeout);
+        let pools = Pools::new(settings.memory_limit);
         let client = Client::of_node(Arc::new(Inner {
             handle: Arc::clone(&node.handle),
             replica: node.replica.handle(),
@@ -185,7 +190,12 @@ impl Client {
             space: SpaceLimiter::new(),
             quota: settings.quota,
             leases,
-            permits: Permits::new(),
+            memory_limit: settings.memory_limit,
+            own_accounts: Arc::new(pools.accounts()),
+            pools,
+            hashing: Arc::default(),
+            defragmenting: Arc::default(),
+            backups: Arc::new(Semaphore::new(backup::MAX_CONCURRENT_BACKUPS)),
             encode_status: OnceLock::new(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
@@ -200,12 +210,31 @@ impl Client {
         let ended = node.replica.wait();
         let ended = async move { drop(ended.await) };
         watch::distribute_changes(reader.clone(), stopping.clone(), ended, runtime, read_threads);
-        leases::run(self, lease_queue);
+        renewals::run(self, lease_queue);
+        runtime.spawn(tokens::track_lag(self.clone()));
     }
 
     /// The client of the node itself, which may do everything.
     pub(crate) fn of_node(inner: Arc<Inner>) -> Client {
-        Client { inner, identity: Arc::new(Identity::of(Caller::Node)) }
+        let (identity, accounts) = (Identity::of(Caller::Node), Arc::clone(&inner.own_accounts));
+        Client { inner, identity: Arc::new(identity), accounts, copies: 1 }
+    }
+
+    /// The same client with other accounts. `copies` is the number of copies of a response that
+    /// exist while the caller sends it.
+    pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Client {
+        let (inner, identity) = (Arc::clone(&self.inner), Arc::clone(&self.identity));
+        Client { inner, identity, accounts, copies }
+    }
+
+    /// The resources that the clients of this node share.
+    pub fn pools(&self) -> &Pools {
+        &self.inner.pools
+    }
+
+    /// The limit from which they are sized.
+    pub fn memory_limit(&self) -> MemoryLimit {
+        self.inner.memory_limit
     }
 }
 
@@ -215,6 +244,7 @@ pub(crate) struct ClientSettings {
     pub quota: Option<u64>,
     pub auth: AuthSettings,
     pub election_timeout: Duration,
+    pub memory_limit: MemoryLimit,
 }
 
 /// What all clients of a node share.
@@ -232,7 +262,15 @@ pub(crate) struct Inner {
     leases: Leases,
     /// Passwords and tokens.
     auth: NodeAuth,
-    permits: Permits,
+    memory_limit: MemoryLimit,
+    pools: Pools,
+    /// The accounts of the node's background jobs.
+    own_accounts: Arc<Accounts>,
+    /// Held while the history is hashed.
+    hashing: Arc<Mutex<()>>,
+    /// Held while the state is defragmented.
+    defragmenting: Arc<Mutex<()>>,
+    backups: Arc<Semaphore>,
     /// Encodes the status of this node for other members. Set by [`Client::report_status`].
     pub encode_status: OnceLock<EncodeStatus>,
     /// The runtime for background tasks.
@@ -244,73 +282,6 @@ pub(crate) struct Inner {
 }
 
 type EncodeStatus = Box<dyn Fn(&Client) -> Bytes + Send + Sync>;
-
-/// Limits on how much expensive work runs concurrently.
-struct Permits {
-    /// Writes that are being measured.
-    measure: Arc<Semaphore>,
-    /// A put with `ignore_value` writes the existing value again. It holds one permit for each byte
-    /// of that value until it is done.
-    rewrite: Arc<Semaphore>,
-    /// Watches that read the history.
-    history: Arc<Semaphore>,
-    hash: Arc<Semaphore>,
-    backup: Arc<Semaphore>,
-    /// Held while the state is defragmented.
-    defragment: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Permits {
-    fn new() -> Permits {
-        let permits = |count| Arc::new(Semaphore::new(count));
-        Permits {
-            measure: permits(MAX_CONCURRENT_MEASUREMENTS),
-            rewrite: permits(MAX_REWRITTEN_BYTES as usize),
-            history: permits(watch::HISTORY_READERS),
-            hash: permits(MAX_CONCURRENT_HASHES),
-            backup: permits(backup::MAX_CONCURRENT_BACKUPS),
-            defragment: Arc::default(),
-        }
-    }
-}
-
-/// A permit for a large read, if the server requires one.
-pub type Permit = Option<OwnedSemaphorePermit>;
-
-/// A range that can be read without waiting for a leader.
-pub struct PreparedRange {
-    request: RangeRequest,
-    /// The response, if it was cheap to read.
-    response: Option<RangeResponse>,
-}
-
-impl PreparedRange {
-    /// Whether a large part is still to be read.
-    pub fn is_large(&self) -> bool {
-        self.response.is_none()
-    }
-}
-
-/// A write that was checked and measured, or a read-only transaction that can be read without
-/// waiting for a leader.
-pub struct PreparedOperation {
-    operation: Operation,
-    /// The size of the existing values that it rewrites (`ignore_value`), in bytes.
-    rewritten_bytes: u64,
-    /// How much it reads for its response.
-    pub read_size: ReadSize,
-}
-
-/// How much a write or a transaction reads for its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadSize {
-    /// A small amount.
-    Small,
-    /// Possibly a lot. It also writes, so it still has to wait for the leader.
-    LargeWithWrites,
-    /// Possibly a lot. It writes nothing, so it waits for no other node.
-    LargeReadOnly,
-}
 
 /// Writes.
 impl Client {
@@ -333,11 +304,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        check_put(&request)?;
-        match self.write(Operation::Put(request)).await? {
-            Response::Put(response) => Ok(response),
-            _ => unreachable!("the response to a put is a put response"),
-        }
+        Ok(self.serve_put(request).await?.response)
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -359,7 +326,7 @@ impl Client {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        self.execute_deletion(self.prepare_deletion(request).await?).await
+        Ok(self.serve_delete_range(request).await?.response)
     }
 
     /// Executes a transaction. A transaction that only reads does not go through the log, and
@@ -373,8 +340,7 @@ impl Client {
         request: TxnRequest,
         consistency: Consistency,
     ) -> Result<TxnResponse, Error> {
-        let txn = self.prepare_txn(request, consistency).await?;
-        Ok(self.execute_txn(txn, None).await?.0)
+        Ok(self.serve_txn(request, consistency).await?.response)
     }
 
     /// Deletes the history below a revision. With `physical` it waits until this node has
@@ -398,311 +364,149 @@ impl Client {
         Ok(response)
     }
 
-    /// Checks and measures a deletion.
+    /// Like [`Client::put_with`], for a server.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn prepare_deletion(
+    pub async fn serve_put(&self, request: PutRequest) -> Result<Served<PutResponse>, Error> {
+        check_put(&request)?;
+        Ok(self.serve_write(Operation::Put(request)).await?.map(|response| match response {
+            Response::Put(response) => response,
+            _ => unreachable!("the response to a put is a put response"),
+        }))
+    }
+
+    /// Like [`Client::delete_range`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
-    ) -> Result<PreparedOperation, Error> {
+    ) -> Result<Served<DeleteRangeResponse>, Error> {
         check_delete_range(&request)?;
-        self.prepare_write(Operation::DeleteRange(request)).await
+        Ok(self.serve_write(Operation::DeleteRange(request)).await?.map(
+            |response| match response {
+                Response::DeleteRange(response) => response,
+                _ => unreachable!("the response to a deletion is a delete range response"),
+            },
+        ))
     }
 
-    /// Executes a prepared deletion.
+    /// Like [`Client::txn`], for a server.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn execute_deletion(
-        &self,
-        deletion: PreparedOperation,
-    ) -> Result<DeleteRangeResponse, Error> {
-        match self.execute_write(deletion).await? {
-            Response::DeleteRange(response) => Ok(response),
-            _ => unreachable!("the response to a deletion is a delete range response"),
-        }
-    }
-
-    /// Checks a transaction. Measures it if it writes, and otherwise waits until this node can
-    /// serve the read.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn prepare_txn(
+    pub async fn serve_txn(
         &self,
         request: TxnRequest,
         consistency: Consistency,
-    ) -> Result<PreparedOperation, Error> {
+    ) -> Result<Served<TxnResponse>, Error> {
         check_txn(&request, self.inner.limits.txn_ops)?;
-        let is_read_only = request.is_read_only();
-        let operation = Operation::Txn(request);
-        if !is_read_only {
-            return self.prepare_write(operation).await;
-        }
-        self.view(consistency).await?;
-        let read_size = ReadSize::LargeReadOnly;
-        Ok(PreparedOperation { operation, rewritten_bytes: 0, read_size })
-    }
-
-    /// Executes a prepared transaction.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn execute_txn(
-        &self,
-        txn: PreparedOperation,
-        permit: Permit,
-    ) -> Result<(TxnResponse, Permit), Error> {
-        if txn.read_size == ReadSize::LargeReadOnly
-            && let Operation::Txn(request) = txn.operation
-        {
+        if request.is_read_only() {
+            self.view(consistency).await?;
             let needs = needs_of_txn(&request);
-            return self.read_authorized(needs, permit, move |view| Ok(view.txn(&request)?)).await;
+            let read =
+                move |view: &KvView, meter: &mut Meter| Ok(view.txn_within(&request, meter)?);
+            return Box::pin(self.read_authorized(needs, read)).await;
         }
-        match self.execute_write(txn).await? {
-            Response::Txn(response) => Ok((response, permit)),
+        Ok(self.serve_write(Operation::Txn(request)).await?.map(|response| match response {
+            Response::Txn(response) => response,
             _ => unreachable!("the response to a transaction is a txn response"),
-        }
+        }))
     }
 
     pub(crate) async fn write(&self, operation: Operation) -> Result<Response, Error> {
-        self.execute_write(self.prepare_write(operation).await?).await
+        Ok(self.serve_write(operation).await?.response)
     }
 
-    /// Measures how much a potentially large write would read and write, and rejects it if it costs
-    /// too much or its response is too large. Once it is in the log, every replica would do that
-    /// much reading just to reject it.
-    async fn prepare_write(&self, operation: Operation) -> Result<PreparedOperation, Error> {
-        self.authorize_write(&operation).await?;
-        if !self.inner.reader.must_measure(&operation) {
-            let read_size = ReadSize::Small;
-            return Ok(PreparedOperation { operation, rewritten_bytes: 0, read_size });
-        }
-        let permit = Arc::clone(&self.inner.permits.measure).acquire_owned().await;
-        let permit = permit.map_err(|_closed| Error::Stopped)?;
-        let measure = move |view: &KvView| {
-            let measured = view.measure(&operation)?;
-            let read_size = match measured.is_response_large {
-                true => ReadSize::LargeWithWrites,
-                false => ReadSize::Small,
-            };
-            let rewritten_bytes = measured.rewritten_bytes;
-            Ok(PreparedOperation { operation, rewritten_bytes, read_size })
-        };
-        Ok(self.read_latest(Some(permit), measure).await?.0)
+    /// Replicates a write, once there is memory for it and for its response.
+    async fn serve_write(&self, operation: Operation) -> Result<Served<Response>, Error> {
+        let admitted = self.admit_write(&operation).await?;
+        self.replicate(&operation, admitted).await
     }
 
-    async fn execute_write(&self, write: PreparedOperation) -> Result<Response, Error> {
-        if write.rewritten_bytes == 0 {
-            return self.propose(write).await;
-        }
-        // A small log entry can write a lot. The free disk space reflects that only after the entry
-        // is applied, so the total bytes of such writes in flight are limited.
-        let bytes = write.rewritten_bytes as u32;
-        let permits = Arc::clone(&self.inner.permits.rewrite).acquire_many_owned(bytes).await;
-        let permits = permits.map_err(|_closed| Error::Stopped)?;
-        let client = self.clone();
-        // The task holds the permits until the write is done, even if the caller is gone.
-        let task = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let response = client.propose(write).await;
-            drop(permits);
-            response
-        }));
-        task.await.unwrap_or(Err(Error::Stopped))
-    }
-
-    /// Checks the write against versions, alarms, size and disk space, and replicates it.
-    async fn propose(&self, write: PreparedOperation) -> Result<Response, Error> {
-        let PreparedOperation { operation, rewritten_bytes, .. } = write;
-        self.check_format_version(&operation)?;
-        // The state machine checks the alarms too, but only after the write is in the log.
-        self.inner.reader.alarms().permit(&operation)?;
-        let cost = cost_bytes(&operation) + rewritten_bytes;
-        if self.inner.space.limits_deletions() {
-            // The old copy of a rewritten value is kept as history, like a deleted value.
-            let deleted = self.inner.reader.view().deletion_bytes(&operation);
-            self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
-        }
-        let payload = codec::encode_as(&self.identity.caller, &operation);
+    /// Checks a write, and waits for its turn.
+    async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
+        self.authorize_write(operation).await?;
+        let WriteCost { rewritten_bytes, response_bytes } = self.measure(operation).await?;
+        let payload = codec::encode_as(&self.identity.caller, operation);
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
         }
-        self.inner.space.admit_put(cost)?;
-        let outcome = self.inner.handle.write(codec::FORMAT, payload).await?.outcome;
-        match outcome
-            .map_err(Error::from)
-            .inspect_err(|error| self.record_rejection(&operation, error))?
-        {
+        // A write must not fail because of this member's memory limit, so a response that exceeds
+        // it gets all memory for responses.
+        let memory = match response_bytes * self.copies {
+            ..=SMALL_BYTES => Permit::default(),
+            bytes => self.accounts.responses.acquire(bytes).await,
+        };
+        // A small entry can write a lot (`ignore_value`), and the free disk space reflects that only
+        // once it is applied. So this limit protects the disk too.
+        let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
+        let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
+        self.admit(operation, rewritten_bytes)?;
+        Ok(AdmittedWrite { payload, in_flight, memory })
+    }
+
+    async fn replicate(
+        &self,
+        operation: &Operation,
+        admitted: AdmittedWrite,
+    ) -> Result<Served<Response>, Error> {
+        let AdmittedWrite { payload, in_flight, mut memory } = admitted;
+        let written = self.inner.handle.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
+        let Reply { outcome, took } = written.await?;
+        let outcome = outcome.map_err(Error::from);
+        match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
             Response::TooLarge { revision } => Err(Error::ResponseTooLarge { revision }),
-            response => Ok(response),
-        }
-    }
-}
-
-/// Reads.
-impl Client {
-    /// Reads a key, linearizably.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let request = RangeRequest::of(KeyRange::single(key));
-        Ok(self.range(request, Consistency::Linearizable).await?.kvs.pop())
-    }
-
-    /// Reads a range of keys.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn range(
-        &self,
-        request: RangeRequest,
-        consistency: Consistency,
-    ) -> Result<RangeResponse, Error> {
-        let range = self.prepare_range(request, consistency).await?;
-        Ok(self.read_range(range, None).await?.0)
-    }
-
-    /// The etcd hash of all versions up to a revision; 0 means the latest revision.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
-        self.authorize_root("").await?;
-        self.hash_view(self.inner.reader.view(), revision).await
-    }
-
-    /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
-    /// stops.
-    pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
-        let permit = Arc::clone(&self.inner.permits.hash).acquire_owned().await;
-        let permit = permit.map_err(|_closed| Error::Stopped)?;
-        let cancelled = self.inner.stopping.child_token();
-        let _cancels = cancelled.clone().drop_guard();
-        let hash = move |view: &KvView| {
-            let hash = view.hash_kv(revision, &|| cancelled.is_cancelled());
-            drop(permit);
-            Ok(hash?)
-        };
-        self.read(view, hash).await
-    }
-
-    /// A hash of the whole store, with the index of the last entry that it includes.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn state_hash(&self) -> Result<(Index, StateHash), Error> {
-        self.authorize_root("").await?;
-        let view = self.inner.reader.view();
-        self.read(view, |view| {
-            let hash = view.state_hash().map_err(|error| Error::Storage(error.to_string()))?;
-            Ok((view.applied().index, hash))
-        })
-        .await
-    }
-
-    /// Waits until a range can be read, and reads it if that is cheap.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn prepare_range(
-        &self,
-        request: RangeRequest,
-        consistency: Consistency,
-    ) -> Result<PreparedRange, Error> {
-        check_range(&request)?;
-        let view = self.view(consistency).await?;
-        self.authorize_on(&view, &[Need::Keys(Access::Read, request.range.clone())])?;
-        let response = if request.range.is_single() && request.revision <= 0 {
-            Some(view.range(&request)?)
-        } else {
-            // Even a scan that finds few keys may skip many tombstones, so it must not run on a
-            // thread that serves connections.
-            let request = request.clone();
-            self.read(view, move |view| Ok(view.range_if_small(&request)?)).await?
-        };
-        Ok(PreparedRange { request, response })
-    }
-
-    /// Reads a prepared range.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn read_range(
-        &self,
-        range: PreparedRange,
-        permit: Permit,
-    ) -> Result<(RangeResponse, Permit), Error> {
-        let PreparedRange { request, response } = range;
-        match response {
-            Some(response) => Ok((response, permit)),
-            None => {
-                let needs = vec![Need::Keys(Access::Read, request.range.clone())];
-                self.read_authorized(needs, permit, move |view| Ok(view.range(&request)?)).await
+            response => {
+                // An earlier write may have made the response larger than expected.
+                let bytes = response.memory_bytes() * self.copies;
+                if bytes > SMALL_BYTES.max(memory.amount()) {
+                    memory = self.accounts.responses.empty_permit();
+                    memory.force_resize(bytes);
+                }
+                Ok(Served { response, memory, took })
             }
         }
     }
 
-    /// Returns the state for a read. A linearizable read waits for the read index first.
-    pub(crate) async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
-        if consistency == Consistency::Linearizable {
-            self.inner.handle.read_index().await?;
+    /// Measures how much a write would read and write, and rejects it if it costs too much or its
+    /// response is too large. Once it is in the log, every replica would do that much reading just
+    /// to reject it.
+    async fn measure(&self, operation: &Operation) -> Result<WriteCost, Error> {
+        if !self.inner.reader.must_measure(operation) {
+            return Ok(self.inner.reader.estimate(operation)?);
         }
-        Ok(self.inner.reader.view())
+        let operation = operation.clone();
+        let measure = move |view: &KvView, _: &mut Meter| Ok(view.measure(&operation)?);
+        Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Like [`Client::read_latest`], but first authorizes the read against that state.
-    pub(crate) async fn read_authorized<T: Send + 'static>(
-        &self,
-        needs: Vec<Need>,
-        permit: Permit,
-        read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
-    ) -> Result<(T, Permit), Error> {
-        let client = self.clone();
-        let read = move |view: &KvView| client.authorize_on(view, &needs).and_then(|()| read(view));
-        self.read_latest(permit, read).await
+    /// Checks a write against format versions, alarms and disk space.
+    fn admit(&self, operation: &Operation, rewritten_bytes: u64) -> Result<(), Error> {
+        self.check_format_version(operation)?;
+        // The state machine checks the alarms too, but only after the write is in the log.
+        self.inner.reader.alarms().permit(operation)?;
+        if self.inner.space.limits_deletions() {
+            // The old copy of a rewritten value is kept as history, like a deleted value.
+            let deleted = self.inner.reader.view().deletion_bytes(operation);
+            self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
+        }
+        self.inner.space.admit_put(cost_bytes(operation) + rewritten_bytes)?;
+        Ok(())
     }
+}
 
-    /// Reads the latest state on the slow-read pool. The thread holds the permit until the read
-    /// finishes, even if the caller is gone.
-    ///
-    /// # Errors
-    ///
-    /// The error of `read`, or [`Error::Stopped`].
-    pub async fn read_latest<T: Send + 'static>(
-        &self,
-        permit: Permit,
-        read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
-    ) -> Result<(T, Permit), Error> {
-        let view = self.inner.reader.view();
-        self.read(view, move |view| {
-            let response = read(view);
-            Ok((response?, permit))
-        })
-        .await
-    }
-
-    /// Reads on the slow-read pool.
-    async fn read<T: Send + 'static>(
-        &self,
-        view: KvView,
-        read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Error> {
-        let task = self.inner.read_threads.spawn_blocking(move || read(&view));
-        // If the caller is gone before the read has begun, it is cancelled.
-        AbortOnDropHandle::new(task).await.unwrap_or(Err(Error::Stopped))
-    }
+/// A write that may be proposed.
+struct AdmittedWrite {
+    payload: Bytes,
+    /// Its permits for the time in Raft, and for its response.
+    in_flight: Permit,
+    memory: Permit,
 }
 
 /// Status, members and alarms.

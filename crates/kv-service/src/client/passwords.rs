@@ -97,7 +97,7 @@ impl Client {
         let of_address = passwords.by_address.join(address)?;
         let of_user = passwords.by_user.join(passwords.hasher.hash_one((address, name)))?;
         let arrived = Instant::now();
-        let mut failures = of_user.lock().await;
+        let mut failures = of_user.lock_owned().await;
         let backoff = failures.backoff(Instant::now());
         // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
         // time.
@@ -113,13 +113,19 @@ impl Client {
             Ok(user) => user.password_hash.clone().ok_or(AuthError::NoPassword),
             Err(_) => Err(AuthError::LoginFailed),
         };
-        // It counts as wrong until it is known to be right, since the client may disconnect.
-        *failures =
-            Failures { count: failures.count.saturating_add(1), last: Some(Instant::now()) };
         let (password, cost) = (password.to_owned(), passwords.cost);
-        let permits = (thread, first_of_address);
-        self.run_bcrypt(permits, move || verify(&password, hash, cost)).await??;
-        *failures = Failures::default();
+        // The thread records the outcome, since the client may disconnect in the meantime.
+        let check = move || {
+            let outcome = verify(&password, hash, cost);
+            *failures = match outcome {
+                Ok(()) => Failures::default(),
+                Err(_) => {
+                    Failures { count: failures.count.saturating_add(1), last: Some(Instant::now()) }
+                }
+            };
+            outcome
+        };
+        self.run_bcrypt((thread, first_of_address), check).await??;
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }
 

@@ -3,6 +3,10 @@
 //! That entry gives all members the user and the hash of the secret. So a token is valid on every
 //! member, and is never stored on disk. Members keep tokens in memory only: after a restart or a
 //! snapshot installation, a member responds with `invalid auth token`, and clients log in again.
+//!
+//! A member may apply a login long after it happened, for example because it was paused. The token's
+//! TTL must not start only then. Clocks of different members cannot be compared, so each member
+//! regularly checks that it is up to date. A login that it applies is younger than the last check.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,10 +23,15 @@ use crate::error::Error;
 /// The maximum number of tokens. Each takes about 200 bytes.
 const MAX_TOKENS: usize = 200_000;
 
+/// How often per TTL a member checks that it is up to date, and the shortest interval. A token may
+/// live one interval too long on a member that lags.
+const CHECKS_PER_TTL: u32 = 10;
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The tokens that this member knows.
 pub struct SimpleTokens {
     ttl: Duration,
-    /// `None` until [`SimpleTokens::start`].
+    /// `None` until [`SimpleTokens::caught_up`]. Until then the node replays old entries.
     known: Mutex<Option<Known>>,
 }
 
@@ -30,6 +39,8 @@ struct Known {
     tokens: BTreeMap<Index, Token>,
     /// When the expired tokens were last removed.
     cleaned: Instant,
+    /// All logins before this time are applied.
+    caught_up_at: Instant,
 }
 
 struct Token {
@@ -43,16 +54,21 @@ impl SimpleTokens {
         SimpleTokens { ttl, known: Mutex::new(None) }
     }
 
-    /// Accepts logins from now on. Call this once the node has caught up after startup. Until then
-    /// it replays old entries, whose tokens may have expired long ago.
-    pub fn start(&self) {
-        self.lock()
-            .get_or_insert_with(|| Known { tokens: BTreeMap::new(), cleaned: Instant::now() });
+    /// Records that all entries that were committed at this time are applied.
+    pub fn caught_up(&self, at: Instant) {
+        let mut known = self.lock();
+        let known =
+            known.get_or_insert(Known { tokens: BTreeMap::new(), cleaned: at, caught_up_at: at });
+        known.caught_up_at = known.caught_up_at.max(at);
+    }
+
+    fn check_interval(&self) -> Duration {
+        (self.ttl / CHECKS_PER_TTL).max(MIN_CHECK_INTERVAL)
     }
 
     /// Adds the token of a login that is applied.
     pub fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
-        let Some(Known { tokens, cleaned }) = &mut *self.lock() else { return };
+        let Some(Known { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
         let now = Instant::now();
         if now - *cleaned > self.ttl {
             tokens.retain(|_, token| now - token.used <= self.ttl);
@@ -61,7 +77,8 @@ impl SimpleTokens {
         if tokens.len() == MAX_TOKENS {
             make_room(tokens);
         }
-        tokens.insert(index, Token { caller: caller.clone(), hash: hash.to_vec(), used: now });
+        let used = now.min(*caught_up_at + self.check_interval());
+        tokens.insert(index, Token { caller: caller.clone(), hash: hash.to_vec(), used });
     }
 
     /// Finds a token, and resets its TTL.
@@ -87,8 +104,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn issue_simple_token(&self, caller: Caller) -> Result<String, Error> {
-        // Verifying the password has made the node catch up.
-        self.inner.auth.tokens.start();
+        self.catch_up_tokens().await?;
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(|error| Error::Storage(error.to_string()))?;
         let secret = format!("{:032x}", u128::from_be_bytes(random));
@@ -97,6 +113,13 @@ impl Client {
             Response::Login(index) => Ok(format!("{secret}.{}", index.0)),
             _ => unreachable!("the response to a login is a login response"),
         }
+    }
+
+    async fn catch_up_tokens(&self) -> Result<(), Error> {
+        let began = Instant::now();
+        self.ready().await?;
+        self.inner.auth.tokens.caught_up(began);
+        Ok(())
     }
 
     /// The caller that a token was issued to.
@@ -113,6 +136,17 @@ impl Client {
         let caller = self.inner.auth.tokens.find(index, secret, Instant::now());
         let is_valid = |caller: &Caller| self.inner.reader.view().auth().user_of(caller).is_ok();
         Ok(caller.filter(is_valid).ok_or(AuthError::InvalidToken)?)
+    }
+}
+
+/// Regularly checks that the node is up to date, until it has ended.
+pub async fn track_lag(client: Client) {
+    while !client.inner.replica.has_ended() {
+        let pause = match client.catch_up_tokens().await {
+            Ok(()) => client.inner.auth.tokens.check_interval(),
+            Err(_) => MIN_CHECK_INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -140,7 +174,7 @@ mod tests {
     fn many_logins_of_one_user_end_no_token_of_another() {
         let tokens = SimpleTokens::new(Duration::MAX);
         let user = |name: &str| Caller::User { name: name.to_owned(), auth_revision: None };
-        tokens.start();
+        tokens.caught_up(Instant::now());
         tokens.add(Index(0), &user("quiet"), &hash("a"));
         (1..=MAX_TOKENS as u64).for_each(|index| tokens.add(Index(index), &user("busy"), &[]));
         assert_eq!(tokens.find(Index(0), "a", Instant::now()), Some(user("quiet")));
@@ -151,7 +185,7 @@ mod tests {
     fn a_token_is_valid_while_it_is_used() {
         let tokens = SimpleTokens::new(Duration::from_secs(300));
         tokens.add(Index(1), &Caller::Anonymous, &hash("old"));
-        tokens.start();
+        tokens.caught_up(Instant::now());
         tokens.add(Index(2), &Caller::Anonymous, &hash("new"));
         let began = Instant::now();
         let is_valid = |index, secret, seconds| {

@@ -1,7 +1,7 @@
 //! Watches on a node.
 //!
 //! One thread fans new changes out to all watchers. Watch streams read older changes themselves, on
-//! the slow-read pool. See [`kv_statemachine::watch`].
+//! the threads for long reads. See [`kv_statemachine::watch`].
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -10,9 +10,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{thread, vec};
 
+use budget::Permit;
 use futures_core::Stream;
 use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
-use kv_statemachine::watch::{Event, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
+use kv_statemachine::watch::{
+    Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
+};
 use kv_statemachine::{KvError, KvReader};
 use tokio::runtime::Handle;
 use tokio::sync::futures::OwnedNotified;
@@ -21,9 +24,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Client;
 use crate::error::Error;
-
-/// How many streams read older changes at a time. Other reads need threads too.
-pub(crate) const HISTORY_READERS: usize = 4;
 
 /// If the watch thread finds at least this many new revisions at once, the store is busy.
 const BUSY_REVISIONS: i64 = 8;
@@ -42,6 +42,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 pub struct Watch {
     stream: NodeWatchStream,
     events: vec::IntoIter<Event>,
+    /// Covers `events`.
+    memory: Vec<Permit>,
     has_ended: bool,
 }
 
@@ -66,13 +68,15 @@ impl Client {
     pub fn watch(&self, request: impl Into<WatchRequest>) -> Result<Watch, Error> {
         let mut stream = self.watch_stream();
         stream.add(0, request.into())?;
-        Ok(Watch { stream, events: Vec::new().into_iter(), has_ended: false })
+        Ok(Watch { stream, events: Vec::new().into_iter(), memory: Vec::new(), has_ended: false })
     }
 
     /// A stream without watchers.
     pub fn watch_stream(&self) -> NodeWatchStream {
+        let (watchers, events) = (self.accounts.calls.clone(), self.accounts.events.clone());
+        let memory = WatchMemory { watchers, events, copies: self.copies };
         NodeWatchStream {
-            watchers: WatchStream::new(self.inner.reader.clone()),
+            watchers: WatchStream::new(self.inner.reader.clone(), memory),
             reading: None,
             auth_changed: self.auth_changed(),
             checked: self.auth_status(),
@@ -102,16 +106,23 @@ impl Stream for Watch {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Event, Error>>> {
         while !self.has_ended {
-            if let Some(event) = self.events.next() {
+            let event = self.events.next();
+            if self.events.len() == 0 {
+                (self.events, self.memory) = Default::default();
+            }
+            if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));
             }
             let error = match ready!(self.stream.poll(context)) {
-                Ok(StreamItem::Update(WatchUpdate::Events { events, .. })) => {
-                    self.events = events.into_iter();
+                Ok(StreamItem::Update(WatchUpdate::Events { events, .. }, memory)) => {
+                    (self.events, self.memory) = (events.into_iter(), memory);
                     continue;
                 }
-                Ok(StreamItem::Update(WatchUpdate::Progress { .. })) => continue,
-                Ok(StreamItem::Update(WatchUpdate::Compacted { .. })) => KvError::Compacted.into(),
+                Ok(StreamItem::Update(WatchUpdate::Progress { .. }, _)) => continue,
+                Ok(StreamItem::Update(WatchUpdate::Compacted { .. }, _)) => {
+                    KvError::Compacted.into()
+                }
+                Ok(StreamItem::Update(WatchUpdate::TooLarge { .. }, _)) => Error::EventsTooLarge,
                 Ok(StreamItem::Denied { .. }) => AuthError::PermissionDenied.into(),
                 Err(error) => error,
             };
@@ -141,8 +152,8 @@ pub struct NodeWatchStream {
 
 /// What a [`NodeWatchStream`] returns.
 pub enum StreamItem {
-    /// Events, progress or a compaction.
-    Update(WatchUpdate),
+    /// Events, progress or the end of a watcher, and the permits to keep until that is sent.
+    Update(WatchUpdate, Vec<Permit>),
     /// The watcher has ended, because its user may no longer read its keys.
     Denied {
         /// The id of the watcher.
@@ -180,12 +191,15 @@ impl NodeWatchStream {
             // update's events in the log.
             self.end_denied_watchers()?;
             match update {
-                Poll::Ready(
+                Poll::Ready((
                     WatchUpdate::Events { watcher, .. }
                     | WatchUpdate::Progress { watcher: Some(watcher), .. },
-                ) if self.denied.contains(&watcher) => {}
+                    _,
+                )) if self.denied.contains(&watcher) => {}
                 Poll::Pending if !self.denied.is_empty() => {}
-                update => return update.map(|update| Ok(StreamItem::Update(update))),
+                update => {
+                    return update.map(|(update, memory)| Ok(StreamItem::Update(update, memory)));
+                }
             }
         }
     }
@@ -213,7 +227,10 @@ impl NodeWatchStream {
         Ok(())
     }
 
-    fn poll_update(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchUpdate, Error>> {
+    fn poll_update(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(WatchUpdate, Vec<Permit>), Error>> {
         if self.stopping.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(Error::Stopped));
         }
@@ -236,15 +253,15 @@ impl NodeWatchStream {
     }
 }
 
-async fn read_history(client: Client, history: HistoryReader) -> Result<(), Error> {
-    let permit = Arc::clone(&client.inner.permits.history).acquire_owned().await;
-    let permit = permit.map_err(|_closed| Error::Stopped)?;
-    let reading = client.inner.read_threads.spawn_blocking(move || {
-        let read = history.run();
-        drop(permit);
-        read.map_err(|error| Error::Storage(error.to_string()))
-    });
-    reading.await.unwrap_or(Err(Error::Stopped))
+async fn read_history(client: Client, mut history: HistoryReader) -> Result<(), Error> {
+    let responses = &client.accounts.responses;
+    let memory = responses.acquire(history.memory_needed(responses.largest())).await;
+    let thread = client.accounts.long_reads.acquire(1).await;
+    let read = move || {
+        let _thread = thread;
+        history.run(memory)
+    };
+    Ok(client.on_read_thread(read).await??)
 }
 
 /// Fans new changes out to a store's watchers, on a dedicated thread, until the token is cancelled

@@ -5,34 +5,40 @@
 //!   n2 leads                               begin ├──── TTL ────┼ election timeout ┤ expired
 //! ```
 //!
-//! A leader starts tracking once it has applied the first entry of its term. It does not know when
-//! the leases were last renewed, so it gives each one its full TTL plus one election timeout. For
+//! A leader starts expiring leases once it has applied the first entry of its term. It does not know
+//! when they were last renewed, so it gives each one its full TTL plus one election timeout. For
 //! long leases, whose TTL exceeds [`LeaseTiming::long_ttl`], it subtracts the time that has elapsed
 //! on a replicated clock; see `state/leases.rs`.
 //!
 //! # Renewals
 //!
-//! Renewing a short lease only moves the deadline in the leader's memory. If the node had been
-//! deposed, the next leader would not know about the renewal, and could expire a lease that its
-//! client has just renewed. A renewal therefore takes three steps:
+//! A renewal moves the deadline in the leader's memory. If the node had been deposed, the next
+//! leader would not know about the renewal, and could expire a lease that its client has just
+//! renewed. A renewal therefore takes three steps, none of which waits for the state machine:
 //!
-//! 1. [`LeaseKeeper::begin`] records the term and the time at which the request arrived.
-//! 2. The caller performs a linearizable read. Its heartbeat round starts after the request
-//!    arrived, and proves that no later leader existed at that time.
-//! 3. [`LeaseKeeper::renew`] checks that the term is unchanged and that at most one election
-//!    timeout has passed since step 1. Any later leader started after step 1, and gives the lease
-//!    its TTL plus an election timeout from then, so it keeps the lease for at least a TTL after
-//!    step 3.
+//! 1. [`LeaseKeeper::arrive`] records the term and the time. It also moves the deadline, which is
+//!    always safe, so the lease does not expire while the renewal waits.
+//! 2. The caller reads the committed entries that are not applied yet, and passes them to
+//!    [`LeaseKeeper::read_log`]. The heartbeat round of that read starts after the request arrived,
+//!    and proves that no later leader existed at that time.
+//! 3. [`LeaseKeeper::renew`] checks that the term is unchanged, that at most one election timeout
+//!    has passed since step 1, and that the lease exists at the end of those entries. Any later
+//!    leader started after step 1, and gives the lease its TTL plus an election timeout from then,
+//!    so it keeps the lease for at least a TTL after step 3.
 //!
-//! Once its expiry has been proposed, a lease can no longer be renewed: the caller waits until the
-//! lease is deleted or the leader changes.
+//! A long lease also needs a committed entry that was proposed at most one tick of the replicated
+//! clock ago. A later leader does not count that tick.
+//!
+//! Once its expiry has been proposed, or its revocation committed, a lease can no longer be renewed:
+//! the caller waits until the lease is deleted or the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_core::{Index, Term, Time, planted};
+use raft_core::{Entry, Index, Term, Time, planted};
 use raft_storage::StorageError;
 
+use super::unapplied::{Lookup, Unapplied};
 use crate::read::view::KvView;
 use crate::state::leases;
 use crate::types::alarm::AlarmKind;
@@ -104,8 +110,10 @@ struct Leading {
     term: Term,
     /// The applied index of the newest view seen. An older view could miss the end of a lease.
     applied: Index,
-    /// All leases that were granted or renewed by entries up to this one have a deadline.
-    seen: Index,
+    unapplied: Unapplied,
+    /// All leases that were granted or renewed by entries up to this one have a deadline. `None`
+    /// until the first entry of the term is applied.
+    seen: Option<Index>,
     /// The deadline of each lease. May include leases that are already deleted.
     deadlines: BTreeMap<i64, Deadline>,
     /// The leases, ordered by deadline.
@@ -120,9 +128,12 @@ struct Leading {
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     at: Time,
-    /// The entry that granted or renewed the lease.
-    renewed_at: Index,
-    is_long: bool,
+    /// The lease as it was last seen.
+    lease: Lease,
+    /// When a renewal of this long lease was last proposed.
+    proposed_at: Option<Time>,
+    /// When the last renewal that is known to be committed was proposed.
+    logged_at: Option<Time>,
     /// The expiry has been proposed, and `at` is the time to retry the proposal.
     is_expiring: bool,
 }
@@ -130,8 +141,13 @@ struct Deadline {
 /// A renewal or time-to-live request that arrived while this node was the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCall {
-    term: Term,
+    /// The term in which it arrived.
+    pub term: Term,
+    /// The keeper needs the committed entries after this one.
+    pub known: Index,
     arrived: Time,
+    /// It needs them up to this one.
+    read_index: Index,
 }
 
 /// The response to a renewal or time-to-live request.
@@ -146,11 +162,11 @@ pub enum LeaseResponse {
     },
     /// There is no such lease.
     NotFound,
-    /// The lease is long, so the caller must propose its renewal. The request succeeds if the
-    /// renewal is applied within one election timeout of the request's arrival.
+    /// The lease is long, so the caller must propose its renewal, call [`LeaseKeeper::logged`] once
+    /// that is committed, and retry.
     Propose(Lease),
     /// The request cannot be served: this node is no longer the leader, the request took too long,
-    /// or the lease's expiry has been proposed. The caller must retry, possibly on another node.
+    /// or the lease is about to end. The caller must retry, possibly on another node.
     Retry,
 }
 
@@ -174,17 +190,14 @@ impl LeaseKeeper {
         view: &KvView,
         leads: Option<Term>,
     ) -> Result<Vec<Operation>, StorageError> {
+        let Some(leading) = self.lead(leads) else { return Ok(Vec::new()) };
+        let term = leading.term;
         // Only this leader's own entries have its term.
-        let Some(term) = leads.filter(|term| view.applied().term == *term) else {
-            self.leading = None;
+        if !leading.accept(view) || view.applied().term != term {
             return Ok(Vec::new());
-        };
-        if self.leading.as_ref().is_none_or(|leading| leading.term != term) {
-            self.leading = Some(Leading::begin(now, view, term, self.timing)?);
         }
-        let leading = self.leading.as_mut().expect("deadlines were initialized above");
-        if !leading.accept(view) {
-            return Ok(Vec::new());
+        if leading.seen.is_none() {
+            leading.begin(now, view)?;
         }
         leading.add_new(now, view)?;
         leading.remove_deleted(view)?;
@@ -196,27 +209,56 @@ impl LeaseKeeper {
 
     /// How long to wait before the next run, unless the leader changes.
     pub fn next_run_in(&self, now: Time) -> Duration {
-        let next = self.leading.as_ref().and_then(|leading| leading.order.first());
+        let begun = self.leading.as_ref().filter(|leading| leading.seen.is_some());
+        let next = begun.and_then(|leading| leading.order.first());
         next.map_or(MAX_RUN_INTERVAL, |(at, _)| at.since(now).min(MAX_RUN_INTERVAL))
     }
 
     /// Whether deadlines are being tracked for this term.
     pub fn has_begun(&self, term: Term) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.term == term)
+        self.leading.as_ref().is_some_and(|leading| leading.term == term && leading.seen.is_some())
     }
 
-    /// Records the arrival of a request. Returns `None` if this node is not the leader.
-    pub fn begin(now: Time, leads: Option<Term>) -> Option<LeaseCall> {
-        leads.map(|term| LeaseCall { term, arrived: now })
+    /// Records the arrival of a batch of requests, and extends the leases that it `renews`. Returns
+    /// `None` if this node is not the leader.
+    pub fn arrive(
+        &mut self,
+        now: Time,
+        leads: Option<Term>,
+        renews: impl IntoIterator<Item = i64>,
+    ) -> Option<LeaseCall> {
+        let leading = self.lead(leads)?;
+        for id in renews {
+            // A lease without a deadline will get one that is at least an election timeout away.
+            if let Some(deadline) = leading.deadlines.get(&id).filter(|it| !it.is_expiring) {
+                let extension = deadline.lease.ttl().max(leading.timing.election_timeout);
+                leading.extend(*deadline, now.after(extension));
+            }
+        }
+        let (term, known) = (leading.term, leading.unapplied.through);
+        Some(LeaseCall { term, known, arrived: now, read_index: Index::LAST })
     }
 
-    /// Whether a response may still be sent, which is the case for one election timeout after the
-    /// request arrived.
-    pub fn is_in_time(&self, now: Time, call: LeaseCall) -> bool {
-        now.since(call.arrived) <= self.timing.election_timeout
+    /// Takes the result of a linearizable read of the log that began after `call` arrived: its read
+    /// index, and the committed entries after [`LeaseCall::known`]. Those that `view` includes may
+    /// be missing.
+    pub fn read_log(
+        &mut self,
+        view: &KvView,
+        call: &mut LeaseCall,
+        read_index: Index,
+        entries: &[Entry],
+    ) {
+        call.read_index = read_index;
+        planted!(IgnoresUnappliedEntries, return call.read_index = Index::ZERO);
+        planted!(RenewalWaitsForApply, return);
+        if let Some(leading) = &mut self.leading {
+            leading.accept(view);
+            entries.iter().for_each(|entry| leading.unapplied.add(entry));
+        }
     }
 
-    /// Renews a lease. `view` must include everything committed before the request arrived.
+    /// Renews a lease, after [`LeaseKeeper::read_log`].
     ///
     /// # Errors
     ///
@@ -231,16 +273,35 @@ impl LeaseKeeper {
     ) -> Result<LeaseResponse, StorageError> {
         let response = self.time_to_live(now, view, leads, call, id)?;
         let LeaseResponse::Remaining { lease, .. } = response else { return Ok(response) };
-        if self.timing.is_long(&lease) {
+        let leading = self.leading.as_mut().expect("the lease has a deadline");
+        let deadline = leading.deadlines.get_mut(&id).expect("the lease has a deadline");
+        let is_within = |time: Option<Time>, age| time.is_some_and(|time| now.since(time) <= age);
+        if self.timing.is_long(&lease) && !is_within(deadline.logged_at, self.timing.clock_interval)
+        {
+            if is_within(deadline.proposed_at, self.timing.election_timeout) {
+                return Ok(LeaseResponse::Retry);
+            }
+            deadline.proposed_at = Some(now);
             return Ok(LeaseResponse::Propose(lease));
         }
-        let leading = self.leading.as_mut().expect("the lease has a deadline");
-        leading.set(&lease, now.after(lease.ttl()));
+        let deadline = *deadline;
+        leading.extend(deadline, now.after(lease.ttl()));
         Ok(LeaseResponse::Remaining { lease, remaining: lease.ttl() })
     }
 
-    /// Returns the remaining time of a lease. `view` must include everything committed before the
-    /// request arrived.
+    /// Records that the renewal of a long lease is committed, in an entry of this term.
+    /// `proposed_at` is when [`LeaseKeeper::renew`] asked for it.
+    pub fn logged(&mut self, term: Term, lease: &Lease, proposed_at: Time) {
+        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term)
+            && let Some(deadline) = leading.deadlines.get_mut(&lease.id)
+            && deadline.lease.granted_at == lease.granted_at
+        {
+            deadline.logged_at = deadline.logged_at.max(Some(proposed_at));
+            deadline.proposed_at = None;
+        }
+    }
+
+    /// Returns the remaining time of a lease, after [`LeaseKeeper::read_log`].
     ///
     /// # Errors
     ///
@@ -253,17 +314,20 @@ impl LeaseKeeper {
         call: LeaseCall,
         id: i64,
     ) -> Result<LeaseResponse, StorageError> {
-        if leads != Some(call.term) || !self.is_in_time(now, call) {
+        if leads != Some(call.term) || now.since(call.arrived) > self.timing.election_timeout {
             return Ok(LeaseResponse::Retry);
         }
         let leading = self.leading.as_mut().filter(|leading| leading.term == call.term);
-        // A term has no deadlines until its first run.
         let Some(leading) = leading else { return Ok(LeaseResponse::Retry) };
-        if !leading.accept(view) {
+        if !leading.accept(view) || leading.unapplied.through < call.read_index {
             return Ok(LeaseResponse::Retry);
         }
-        let Some(lease) = view.lease(id)? else { return Ok(LeaseResponse::NotFound) };
-        let deadline = leading.deadline_of(&lease, now);
+        let lease = match leading.unapplied.find(view, id)? {
+            Lookup::Exists(lease) => lease,
+            Lookup::Missing => return Ok(LeaseResponse::NotFound),
+            Lookup::Unsure => return Ok(LeaseResponse::Retry),
+        };
+        let deadline = leading.deadline_of(&lease, now.after(self.timing.lifetime(&lease)));
         let is_expiring = deadline.is_expiring;
         planted!(RenewsExpiredLease, let is_expiring = false);
         if is_expiring {
@@ -275,86 +339,102 @@ impl LeaseKeeper {
         let remaining = deadline.at.since(now).min(max);
         Ok(LeaseResponse::Remaining { lease, remaining })
     }
+
+    /// The deadlines of the term in which this node is the leader. Those of other terms are dropped.
+    fn lead(&mut self, leads: Option<Term>) -> Option<&mut Leading> {
+        self.leading.take_if(|leading| Some(leading.term) != leads);
+        let (term, timing) = (leads?, self.timing);
+        Some(self.leading.get_or_insert_with(|| Leading {
+            timing,
+            term,
+            applied: Index::ZERO,
+            unapplied: Unapplied::default(),
+            seen: None,
+            deadlines: BTreeMap::new(),
+            order: BTreeSet::new(),
+            long_leases: 0,
+            ticks: 0,
+            ticked_at: Time(0),
+        }))
+    }
 }
 
 impl Leading {
     /// Sets the initial deadlines of a term.
-    fn begin(
-        now: Time,
-        view: &KvView,
-        term: Term,
-        timing: LeaseTiming,
-    ) -> Result<Leading, StorageError> {
-        let mut leading = Leading {
-            timing,
-            term,
-            applied: view.applied().index,
-            seen: view.leases.newest,
-            deadlines: BTreeMap::new(),
-            order: BTreeSet::new(),
-            long_leases: 0,
-            ticks: view.leases.ticks,
-            ticked_at: now,
-        };
+    fn begin(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
+        let timing = self.timing;
+        (self.ticks, self.ticked_at) = (view.leases.ticks, now);
         for lease in view.leases() {
             let lease = lease?;
-            // The lease may have been renewed right before the first tick that counts.
-            let ticks = leading.ticks.saturating_sub(lease.tick.saturating_add(1));
+            // The entry may have come right before the first tick, and a renewal may have been
+            // confirmed an interval later.
+            let ticks = self.ticks.saturating_sub(lease.tick.saturating_add(2));
             let ticks = if timing.is_long(&lease) { ticks } else { 0 };
             let passed =
                 timing.clock_interval.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX));
             let left = timing.lifetime(&lease).saturating_sub(passed);
-            leading.set(&lease, now.after(left.saturating_add(timing.election_timeout)));
+            let at = now.after(left.saturating_add(timing.election_timeout));
+            let deadline = self.deadline_of(&lease, at);
+            self.extend(deadline, at);
         }
-        Ok(leading)
+        self.seen = Some(view.leases.newest);
+        Ok(())
     }
 
     /// Records the view's applied index. Returns false if the view is older than a previous one.
     fn accept(&mut self, view: &KvView) -> bool {
-        let applied = view.applied().index;
-        let is_new = applied >= self.applied;
-        self.applied = self.applied.max(applied);
-        is_new
+        self.applied = self.applied.max(view.applied().index);
+        self.unapplied.advance(self.applied);
+        view.applied().index == self.applied
     }
 
     /// Adds the leases that were granted or renewed by entries since the last run.
     fn add_new(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
-        if self.seen == view.leases.newest {
+        let Some(seen) = self.seen.filter(|seen| *seen != view.leases.newest) else {
             return Ok(());
+        };
+        for lease in leases::renewed_after(view.view.as_ref(), seen) {
+            let lease = lease?;
+            self.deadline_of(&lease, now.after(self.timing.lifetime(&lease)));
         }
-        for lease in leases::renewed_after(view.view.as_ref(), self.seen) {
-            self.deadline_of(&lease?, now);
-        }
-        self.seen = view.leases.newest;
+        self.seen = Some(view.leases.newest);
         Ok(())
     }
 
-    /// Returns a lease's deadline. The TTL starts now if no run has seen the lease's last entry.
-    fn deadline_of(&mut self, lease: &Lease, now: Time) -> Deadline {
-        match self.deadlines.get(&lease.id) {
-            Some(deadline) if deadline.renewed_at == lease.renewed_at => *deadline,
-            _ => self.set(lease, now.after(self.timing.lifetime(lease))),
-        }
-    }
-
-    fn set(&mut self, lease: &Lease, at: Time) -> Deadline {
-        self.remove(lease.id);
-        let (renewed_at, is_long) = (lease.renewed_at, self.timing.is_long(lease));
-        let deadline = Deadline { at, renewed_at, is_long, is_expiring: false };
-        self.insert(lease.id, deadline);
+    /// Returns a lease's deadline, which becomes `initial` if the lease's last entry is new.
+    fn deadline_of(&mut self, lease: &Lease, initial: Time) -> Deadline {
+        let (lease, at) = (*lease, initial);
+        let new = Deadline { at, lease, proposed_at: None, logged_at: None, is_expiring: false };
+        let deadline = match self.deadlines.get(&lease.id) {
+            Some(known) if known.lease.renewed_at == lease.renewed_at => return *known,
+            Some(known) if known.lease.granted_at == lease.granted_at => {
+                Deadline { proposed_at: known.proposed_at, logged_at: known.logged_at, ..new }
+            }
+            _ => new,
+        };
+        self.set(deadline);
         deadline
     }
 
-    fn insert(&mut self, id: i64, deadline: Deadline) {
+    /// Moves a deadline to `at`, unless it is later.
+    fn extend(&mut self, deadline: Deadline, at: Time) {
+        if at > deadline.at {
+            self.set(Deadline { at, ..deadline });
+        }
+    }
+
+    fn set(&mut self, deadline: Deadline) {
+        let id = deadline.lease.id;
+        self.remove(id);
         self.order.insert((deadline.at, id));
-        self.long_leases += usize::from(deadline.is_long);
+        self.long_leases += usize::from(self.timing.is_long(&deadline.lease));
         self.deadlines.insert(id, deadline);
     }
 
     fn remove(&mut self, id: i64) {
         if let Some(deadline) = self.deadlines.remove(&id) {
             self.order.remove(&(deadline.at, id));
-            self.long_leases -= usize::from(deadline.is_long);
+            self.long_leases -= usize::from(self.timing.is_long(&deadline.lease));
         }
     }
 
@@ -388,13 +468,12 @@ impl Leading {
             };
             let deadline = self.deadlines[&id];
             self.remove(id);
-            let is_same = |lease: &Lease| lease.renewed_at == deadline.renewed_at;
+            let renewed_at = deadline.lease.renewed_at;
             if !can_end {
-                self.insert(id, Deadline { at: next, ..deadline });
-            } else if view.lease(id)?.is_some_and(|lease| is_same(&lease)) {
-                self.insert(id, Deadline { at: next, is_expiring: true, ..deadline });
-                expired
-                    .push(LeaseTimeEvent::Expired { lease: id, renewed_at: deadline.renewed_at });
+                self.set(Deadline { at: next, ..deadline });
+            } else if view.lease(id)?.is_some_and(|lease| lease.renewed_at == renewed_at) {
+                self.set(Deadline { at: next, is_expiring: true, ..deadline });
+                expired.push(LeaseTimeEvent::Expired { lease: id, renewed_at });
             }
         }
         Ok(expired)

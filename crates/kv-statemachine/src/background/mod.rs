@@ -21,6 +21,7 @@
 //! 3. Call its `run` in the simulator's `Process::run_background`.
 
 pub mod leases;
+mod unapplied;
 
 use std::collections::VecDeque;
 use std::time::Duration;

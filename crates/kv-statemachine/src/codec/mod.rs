@@ -66,6 +66,12 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
     }
 }
 
+/// Whether an entry's command is a put, a delete or a transaction. Unlike [`decode`], this takes
+/// constant time: the operation is the first field, and its first byte has the field number.
+pub(crate) fn is_about_keys(entry: &Entry) -> bool {
+    entry.format == FORMAT && matches!(entry.payload.first().map(|tag| tag >> 3), Some(2..=4))
+}
+
 /// The error for an entry written by a newer version.
 pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
     StorageError::Rejected {

@@ -14,6 +14,8 @@ pub(crate) mod measure;
 pub(crate) mod txn;
 pub(crate) mod writer;
 
+use std::time::Duration;
+
 use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::StorageError;
 
@@ -55,7 +57,7 @@ impl Executor<'_> {
             Err(Failed::Storage(error)) => return Err(error),
         };
         writer.finish();
-        Ok(Reply { outcome })
+        Ok(Reply { outcome, took: Duration::ZERO })
     }
 
     fn perform(

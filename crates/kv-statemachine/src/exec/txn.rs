@@ -11,19 +11,21 @@
 //! replaced; see [`limits`](crate::limits).
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
+use budget::Meter;
 use bytes::Bytes;
 use raft_storage::StorageError;
 
 use crate::exec::writer::Writer;
-use crate::mvcc::range::range;
+use crate::mvcc::range::{range, visit_range};
 use crate::mvcc::rows::Version;
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{Failed, KvError, ReadError};
 use crate::types::limits::{
     CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
-    READ_ROW_OVERHEAD, SMALL_READ_BYTES, UNCOUNTED_STEPS,
+    READ_ROW_OVERHEAD, UNCOUNTED_STEPS,
 };
 use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest,
@@ -64,8 +66,8 @@ impl ResponseReads {
         request: &RangeRequest,
     ) -> Result<RangeResponse, StorageError> {
         let ResponseReads::Within(budget) = self else { return Ok(RangeResponse::default()) };
-        match read_within(snapshot, budget, READ_ROW_OVERHEAD, |snapshot| range(snapshot, request))
-        {
+        let read = |snapshot: Snapshot<'_>| range(snapshot, request, &mut Meter::unlimited());
+        match read_within(snapshot, budget, READ_ROW_OVERHEAD, read) {
             Ok(response) => Ok(response),
             Err(Failed::Request(KvError::TooLarge)) => {
                 *self = ResponseReads::TooLarge;
@@ -153,8 +155,11 @@ pub(crate) fn txn(
     request: &TxnRequest,
     mut reads: ResponseReads,
 ) -> Result<Response, Failed> {
-    let taken =
-        evaluate_and_check(writer.snapshot(), request, &mut ReadBudget::of(MAX_TOUCHED_BYTES))?;
+    let budget = &mut ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
+    let taken = evaluate_and_check(writer.snapshot(), request, budget)?;
+    if let ResponseReads::Within(budget) = &mut reads {
+        *budget = ReadBudget::for_txn(budget.bytes, request);
+    }
     let mut response = do_steps(writer, request, &taken, &mut reads)?;
     response.revision = writer.seen_revision();
     let revision = response.revision;
@@ -162,9 +167,9 @@ pub(crate) fn txn(
 }
 
 /// Checks, before proposing, that a transaction neither touches too much of this state nor reads
-/// too much for its response. Returns whether the response read is small.
-pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<bool, Failed> {
-    let mut budget = ReadBudget::of(MAX_TOUCHED_BYTES);
+/// too much for its response. Returns the memory that the response would take, in bytes.
+pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u64, Failed> {
+    let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate(before, request, &mut budget)?;
     match check_steps(before, request, &taken, &mut budget) {
         Err(Failed::Request(error)) if error != KvError::TooLarge => {
@@ -172,34 +177,56 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<b
         }
         checked => checked?,
     }
-    let mut budget = ReadBudget::of(MAX_RESPONSE_BYTES);
+    let (mut budget, mut bytes) = (ReadBudget::for_txn(MAX_RESPONSE_BYTES, request), 0);
+    // A step also returns what earlier steps have written.
+    let (mut written, mut all_written) = (BTreeMap::new(), 0);
     read_within(before, &mut budget, READ_ROW_OVERHEAD, |before| {
-        taken.try_each(request, &mut |step| match step {
-            RequestOp::Range(request) => match range(before, request) {
+        taken.try_each(request, &mut |step| {
+            match step {
+                RequestOp::Put(put) => {
+                    all_written += (put.key.len() + put.value.len()) as u64;
+                    written.insert(put.key.clone(), (put.key.len() + put.value.len()) as u64);
+                }
+                RequestOp::Range(read) if read.range.is_single() => {
+                    bytes += written.get(&read.range.key).unwrap_or(&0)
+                }
+                RequestOp::Range(_) => bytes += all_written,
+                _ => {}
+            }
+            let read = match step {
+                RequestOp::Range(read) => read.clone(),
+                RequestOp::Put(put) if put.prev_kv => {
+                    RangeRequest::of(KeyRange::single(put.key.clone()))
+                }
+                RequestOp::DeleteRange(delete) if delete.prev_kv => {
+                    RangeRequest::of(delete.range.clone())
+                }
+                _ => return Ok(()),
+            };
+            let count = |kv: KeyValue| {
+                bytes += kv.memory_bytes();
+                Ok(())
+            };
+            match visit_range(before, &read, count) {
                 Err(Failed::Storage(error)) => Err(error.into()),
                 // Reported when the transaction is applied.
                 Ok(_) | Err(Failed::Request(_)) => Ok(()),
-            },
-            RequestOp::Put(put) if put.prev_kv => {
-                before.get(&put.key, before.revision)?;
-                Ok(())
             }
-            RequestOp::DeleteRange(delete) if delete.prev_kv => read_all(before, &delete.range),
-            _ => Ok(()),
         })
     })?;
-    Ok(MAX_RESPONSE_BYTES - budget.bytes <= SMALL_READ_BYTES)
+    Ok(bytes.min(MAX_RESPONSE_BYTES))
 }
 
 /// Executes a read-only transaction.
 pub(crate) fn read_txn(
     snapshot: Snapshot<'_>,
     request: &TxnRequest,
+    memory: &mut Meter,
 ) -> Result<TxnResponse, ReadError> {
     if !request.is_read_only() {
         return Err(ReadError::NotReadOnly);
     }
-    let mut budget = ReadBudget::of(MAX_TOUCHED_BYTES);
+    let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(snapshot, request, &mut budget)?;
     let mut responses = Vec::new();
     read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
@@ -207,8 +234,8 @@ pub(crate) fn read_txn(
             let RequestOp::Range(request) = step else {
                 unreachable!("the transaction is read-only")
             };
-            responses.push(ResponseOp::Range(range(snapshot, request)?));
-            Ok(())
+            responses.push(ResponseOp::Range(range(snapshot, request, memory)?));
+            if memory.add(READ_ROW_OVERHEAD) { Ok(()) } else { Err(KvError::TooLarge.into()) }
         })
     })?;
     Ok(TxnResponse { revision: snapshot.revision, succeeded: taken.succeeded, responses })

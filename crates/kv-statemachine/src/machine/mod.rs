@@ -4,6 +4,7 @@
 pub(crate) mod reader;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
 use raft_storage::{
@@ -50,6 +51,8 @@ pub struct KvStateMachine {
     recent: RowCache,
     /// See [`KvStateMachine::set_removal_pace`].
     removal_pace: usize,
+    /// See [`KvStateMachine::set_clock`].
+    clock: Box<dyn Fn() -> Duration + Send>,
 }
 
 impl KvStateMachine {
@@ -78,8 +81,13 @@ impl KvStateMachine {
         let (applied, current) = load(store.as_ref())?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
-        let recent = RowCache::default();
-        Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace })
+        let (recent, clock) = (RowCache::default(), Box::new(Duration::default));
+        Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace, clock })
+    }
+
+    /// Sets a monotonic clock, for [`Reply::took`] only. The state never depends on it.
+    pub fn set_clock(&mut self, clock: impl Fn() -> Duration + Send + 'static) {
+        self.clock = Box::new(clock);
     }
 
     /// Sets how many changes each batch of entries examines to remove compacted history. The
@@ -100,6 +108,23 @@ impl KvStateMachine {
         let recent = std::mem::take(&mut self.recent);
         let current = &self.current;
         current.writer(Overlay::new(current.view.clone(), recent))
+    }
+
+    /// Commits the entries that have these replies, and returns the time. The commit's duration is
+    /// added to the slowest command, which has most likely written most of the rows.
+    fn commit_entries(
+        &mut self,
+        writer: Writer,
+        applied: Applied,
+        replies: &mut [Option<Reply>],
+        began: Duration,
+    ) -> Result<Duration, StorageError> {
+        self.commit(writer, applied, self.removal_pace.max(2 * replies.len()))?;
+        let now = (self.clock)();
+        if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
+            slowest.took += now - began;
+        }
+        Ok(now)
     }
 
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
@@ -163,11 +188,13 @@ impl StateMachine for KvStateMachine {
         }
         let mut writer = self.writer();
         let mut applied = self.current.applied;
-        let mut uncommitted = 0;
+        let mut uncommitted = replies.len();
+        let mut began = (self.clock)();
         for entry in entries {
             if writer.overlay.written() > COMMIT_BYTES {
-                self.commit(writer, applied, self.removal_pace.max(2 * uncommitted))?;
-                (writer, applied, uncommitted) = (self.writer(), self.current.applied, 0);
+                began = self.commit_entries(writer, applied, &mut replies[uncommitted..], began)?;
+                (writer, applied) = (self.writer(), self.current.applied);
+                uncommitted = replies.len();
             }
             advance(&mut self.applied, entry);
             let executor =
@@ -190,7 +217,7 @@ impl StateMachine for KvStateMachine {
                             reads,
                         )?)
                     }
-                    Err(error) => Some(Reply { outcome: Err(error) }),
+                    Err(error) => Some(Reply { outcome: Err(error), took: Duration::ZERO }),
                 },
                 EntryKind::MEMBERSHIP => {
                     meta::change_membership(&mut writer.overlay, &self.applied.membership)?;
@@ -200,10 +227,11 @@ impl StateMachine for KvStateMachine {
                 EntryKind::NOOP => None,
                 _ => return Err(codec::unknown(entry, "entries of this kind are")),
             };
-            replies.push(reply);
-            uncommitted += 1;
+            let now = (self.clock)();
+            replies.push(reply.map(|reply| Reply { took: now - began, ..reply }));
+            began = now;
         }
-        self.commit(writer, applied, self.removal_pace.max(2 * uncommitted))
+        self.commit_entries(writer, applied, &mut replies[uncommitted..], began).map(drop)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

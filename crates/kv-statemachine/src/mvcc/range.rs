@@ -1,86 +1,91 @@
 //! Executes range requests: sorting, limits, filters and counts.
 
+use budget::Meter;
 use bytes::Bytes;
 
 use super::rows::Version;
-use super::snapshot::{Keys, ReadBudget, Snapshot, read_within};
+use super::snapshot::Snapshot;
 use crate::types::error::{Failed, KvError};
-use crate::types::limits::{READ_ROW_OVERHEAD, SMALL_READ_BYTES};
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::{KeyValue, RangeResponse};
 
-/// A range that reads more keys than this is not small.
-const FEW_KEYS: i64 = 64;
-
-/// Executes a range request, or returns `None` if it might be expensive.
-pub(crate) fn range_if_small(
-    snapshot: Snapshot<'_>,
-    request: &RangeRequest,
-) -> Result<Option<RangeResponse>, Failed> {
-    let at_latest = snapshot.resolve(request.revision)? == snapshot.revision;
-    let stops_early = (1..=FEW_KEYS).contains(&request.limit)
-        && !has_filters(request)
-        && Plan::of(request, at_latest) != Plan::Everything;
-    // At the latest revision a count reads few keys, because the index has sums for whole buckets
-    // of up to 256 adjacent keys.
-    let reads_few = at_latest && (request.count_only || stops_early);
-    if !request.range.is_single() && !reads_few {
-        return Ok(None);
-    }
-    // Even a few keys may have large values, hence the budget. The count is exempt: it reads at
-    // most the two buckets at the edges of the range, and retains none of their keys.
-    let budget = &mut ReadBudget::of(SMALL_READ_BYTES);
-    let read = |limited: Snapshot<'_>| range_and_count(limited, snapshot, request);
-    match read_within(snapshot, budget, READ_ROW_OVERHEAD, read) {
-        Err(Failed::Request(KvError::TooLarge)) => Ok(None),
-        response => response.map(Some),
-    }
-}
-
-/// Executes a range request.
+/// Executes a range request. Counts each key that it keeps in `memory`.
+///
+/// # Errors
+///
+/// Also [`KvError::TooLarge`] if `memory` fails.
 pub(crate) fn range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
+    memory: &mut Meter,
 ) -> Result<RangeResponse, Failed> {
-    range_and_count(snapshot, snapshot, request)
+    let mut kvs = Vec::new();
+    let sorts_by_value = request.sort_target == SortTarget::Value;
+    let limit =
+        usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let mut more = false;
+    let mut keep_first = |kvs: &mut Vec<KeyValue>, memory: &mut Meter| {
+        if request.sort_order != SortOrder::None || request.sort_target != SortTarget::Key {
+            sort(kvs, request);
+        }
+        more |= kvs.len() > limit;
+        kvs.drain(limit.min(kvs.len())..).for_each(|kv| memory.remove(kv.memory_bytes()));
+    };
+    let count = visit_range(snapshot, request, |mut kv| {
+        if request.keys_only && !sorts_by_value {
+            // etcd 3.7 omits the lease too, because it serves such requests from its key index.
+            (kv.value, kv.lease) = (Bytes::new(), 0);
+        }
+        let fits = memory.add(kv.memory_bytes());
+        kvs.push(kv);
+        if !fits {
+            return Err(KvError::TooLarge.into());
+        }
+        if kvs.len() / 2 > limit {
+            keep_first(&mut kvs, memory);
+        }
+        Ok(())
+    })?;
+    keep_first(&mut kvs, memory);
+    if request.keys_only && sorts_by_value {
+        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    }
+    Ok(RangeResponse { revision: snapshot.revision, kvs, more, count })
 }
 
-/// Reads the keys from `snapshot`, which may have a read budget, and counts them in `unlimited`,
-/// the same state without a budget.
-fn range_and_count(
+/// Visits the keys that pass the filters, as far as the response may need them. Returns the number
+/// of keys in the range.
+pub(crate) fn visit_range(
     snapshot: Snapshot<'_>,
-    unlimited: Snapshot<'_>,
     request: &RangeRequest,
-) -> Result<RangeResponse, Failed> {
+    mut visit: impl FnMut(KeyValue) -> Result<(), Failed>,
+) -> Result<i64, Failed> {
     let revision = snapshot.resolve(request.revision)?;
-    let mut response = RangeResponse { revision: snapshot.revision, ..RangeResponse::default() };
+    let count = || Ok(snapshot.count(&request.range, revision)? as i64);
     if request.count_only {
-        response.count = unlimited.count(&request.range, revision)? as i64;
-        return Ok(response);
+        return count();
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let plan = Plan::of(request, revision == snapshot.revision);
-    let mut keys = match plan {
+    let keys = match plan {
         Plan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,
     };
     // Read one key past the limit to find out whether there are more.
-    let wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
-    let seen = collect(&mut keys, request, wanted, &mut response.kvs)?;
-    let exhausted = response.kvs.len() < wanted;
-    if request.sort_order != SortOrder::None || request.sort_target != SortTarget::Key {
-        sort(&mut response.kvs, request);
+    let mut wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
+    let mut seen = 0;
+    for found in keys {
+        let (key, version) = found?;
+        seen += 1;
+        if passes(&version, request) {
+            visit(version.to_kv(&key))?;
+            wanted -= 1;
+            if wanted == 0 {
+                return count();
+            }
+        }
     }
-    if limit > 0 && response.kvs.len() > limit {
-        response.kvs.truncate(limit);
-        response.more = true;
-    }
-    response.count =
-        if exhausted { seen as i64 } else { unlimited.count(&request.range, revision)? as i64 };
-    if request.keys_only {
-        response.kvs.iter_mut().for_each(|kv| strip(kv, request.sort_target));
-    }
-    Ok(response)
+    Ok(seen)
 }
 
 /// The order in which keys are read.
@@ -118,25 +123,6 @@ fn has_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// Collects keys that pass the filters until there are `wanted`. Returns how many keys it read.
-fn collect(
-    keys: &mut Keys<'_>,
-    request: &RangeRequest,
-    wanted: usize,
-    kvs: &mut Vec<KeyValue>,
-) -> Result<usize, Failed> {
-    let mut seen = 0;
-    while kvs.len() < wanted {
-        let Some(found) = keys.next() else { break };
-        let (key, version): (Bytes, Version) = found?;
-        seen += 1;
-        if passes(&version, request) {
-            kvs.push(version.to_kv(&key));
-        }
-    }
-    Ok(seen)
-}
-
 fn passes(version: &Version, request: &RangeRequest) -> bool {
     let within =
         |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
@@ -156,13 +142,4 @@ fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
             SortTarget::Value => a.value.cmp(&b.value),
         }
     });
-}
-
-/// Strips the value, and also the lease unless the values were needed for sorting. etcd 3.7 does
-/// the same, because it serves such requests from its key index.
-fn strip(kv: &mut KeyValue, target: SortTarget) {
-    kv.value = Bytes::new();
-    if target != SortTarget::Value {
-        kv.lease = 0;
-    }
 }

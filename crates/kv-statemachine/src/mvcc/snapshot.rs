@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
+use std::ops::Deref;
 use std::sync::atomic::{self, AtomicI64};
 
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use super::rows::{
 use crate::mvcc::counts::Counts;
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::MAX_SCANS;
-use crate::types::request::KeyRange;
+use crate::types::request::{KeyRange, TxnRequest};
 
 /// A readable state: committed, or in the middle of a transaction.
 #[derive(Clone, Copy)]
@@ -280,6 +281,11 @@ impl ReadBudget {
     pub fn of(bytes: u64) -> ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS }
     }
+
+    /// A budget of this many bytes, and the scans that a transaction is entitled to.
+    pub fn for_txn(bytes: u64, txn: &TxnRequest) -> ReadBudget {
+        ReadBudget { bytes, scans: MAX_SCANS * txn.longest_list().div_ceil(128).max(1) as u64 }
+    }
 }
 
 /// Runs `read` within the budget, and deducts what it read. Each row is charged `row_bytes` on top
@@ -298,15 +304,14 @@ pub(crate) fn read_within<T>(
     row_bytes: u64,
     read: impl FnOnce(Snapshot<'_>) -> Result<T, Failed>,
 ) -> Result<T, Failed> {
-    let meter = |left: u64| AtomicI64::new(i64::try_from(left).unwrap_or(i64::MAX));
-    let (bytes, scans) = (meter(budget.bytes), meter(budget.scans));
-    let view = BudgetedView { view: snapshot.view, bytes, scans, row_bytes };
+    let view = BudgetedView::new(snapshot.view, *budget, row_bytes);
     let result = read(Snapshot { view: &view, ..snapshot });
+    let is_exceeded = view.is_exceeded();
     let (bytes, scans) = (view.bytes.into_inner(), view.scans.into_inner());
     let rest = |left: i64| u64::try_from(left).unwrap_or(0);
     *budget = ReadBudget { bytes: rest(bytes), scans: rest(scans) };
     match result {
-        Err(Failed::Storage(_)) if bytes < 0 || scans < 0 => Err(KvError::TooLarge.into()),
+        Err(Failed::Storage(_)) if is_exceeded => Err(KvError::TooLarge.into()),
         result => result,
     }
 }
@@ -314,15 +319,24 @@ pub(crate) fn read_within<T>(
 /// A view that fails once the budget is exceeded. It charges for every row that it returns, so no
 /// read is missed. It also counts scans, because a scan that finds nothing may have skipped any
 /// number of tombstones.
-struct BudgetedView<'a> {
-    view: &'a dyn StateView,
+pub(crate) struct BudgetedView<V> {
+    view: V,
     /// The remaining budget. Reads fail once it is negative.
     bytes: AtomicI64,
     scans: AtomicI64,
     row_bytes: u64,
 }
 
-impl BudgetedView<'_> {
+impl<V> BudgetedView<V> {
+    pub fn new(view: V, budget: ReadBudget, row_bytes: u64) -> BudgetedView<V> {
+        let meter = |left: u64| AtomicI64::new(i64::try_from(left).unwrap_or(i64::MAX));
+        BudgetedView { view, bytes: meter(budget.bytes), scans: meter(budget.scans), row_bytes }
+    }
+
+    pub fn is_exceeded(&self) -> bool {
+        [&self.bytes, &self.scans].iter().any(|left| left.load(atomic::Ordering::Relaxed) < 0)
+    }
+
     fn count(&self, bytes: usize) -> Result<(), StorageError> {
         spend(&self.bytes, (self.row_bytes + bytes as u64) as i64)
     }
@@ -336,7 +350,7 @@ fn spend(left: &AtomicI64, count: i64) -> Result<(), StorageError> {
     Ok(())
 }
 
-impl StateView for BudgetedView<'_> {
+impl<V: Deref<Target: StateView> + Send + Sync> StateView for BudgetedView<V> {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let value = self.view.get(space, key)?;
         self.count(key.len() + value.as_ref().map_or(0, Bytes::len))?;

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
+use budget::Meter;
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
 use raft_storage::{Keyspace, StateView, StorageError};
@@ -11,9 +12,9 @@ use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::Overlay;
-use crate::mvcc::range::{range, range_if_small};
+use crate::mvcc::range::range;
 use crate::mvcc::rows::LATEST;
-use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
 use crate::read::hash;
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
@@ -21,7 +22,7 @@ use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::{self, Applied};
 use crate::types::auth::Caller;
 use crate::types::error::ReadError;
-use crate::types::limits::{CHANGED_ROW_OVERHEAD, UNMEASURED_BYTES};
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, READ_ROW_OVERHEAD, UNMEASURED_BYTES};
 use crate::types::permissions::Need;
 use crate::types::request::{
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, RangeRequest,
@@ -158,19 +159,28 @@ impl KvView {
     /// [`KvError::Compacted`](crate::KvError::Compacted),
     /// [`KvError::FutureRevision`](crate::KvError::FutureRevision), or if the disk fails.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
-        Ok(range(self.snapshot(), request)?)
+        self.range_within(request, &mut Meter::unlimited())
     }
 
-    /// Like [`KvView::range`], but returns `None` unless the read is known to be small.
+    /// Like [`KvView::range`], but counts each key of the response in `memory`.
     ///
     /// # Errors
     ///
-    /// The same as for [`KvView::range`].
-    pub fn range_if_small(
+    /// Also [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails.
+    pub fn range_within(
         &self,
         request: &RangeRequest,
-    ) -> Result<Option<RangeResponse>, ReadError> {
-        Ok(range_if_small(self.snapshot(), request)?)
+        memory: &mut Meter,
+    ) -> Result<RangeResponse, ReadError> {
+        Ok(range(self.snapshot(), request, memory)?)
+    }
+
+    /// Runs any read, but aborts it and returns `None` once it has read more than `bytes` of rows.
+    pub fn if_small<T>(&self, bytes: u64, read: impl FnOnce(&KvView) -> T) -> Option<T> {
+        let budget = ReadBudget::of(bytes);
+        let view = Arc::new(BudgetedView::new(Arc::clone(&self.view), budget, READ_ROW_OVERHEAD));
+        let result = read(&KvView { view: view.clone(), ..self.clone() });
+        (!view.is_exceeded()).then_some(result)
     }
 
     /// Measures what a write costs beyond its own size, before it is proposed. This reads
@@ -201,7 +211,20 @@ impl KvView {
     ///
     /// [`ReadError::NotReadOnly`], and the errors of [`KvView::range`].
     pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ReadError> {
-        read_txn(self.snapshot(), request)
+        self.txn_within(request, &mut Meter::unlimited())
+    }
+
+    /// Like [`KvView::txn`], but counts each key of the response in `memory`.
+    ///
+    /// # Errors
+    ///
+    /// Also those of [`KvView::range_within`].
+    pub fn txn_within(
+        &self,
+        request: &TxnRequest,
+        memory: &mut Meter,
+    ) -> Result<TxnResponse, ReadError> {
+        read_txn(self.snapshot(), request, memory)
     }
 
     /// Computes etcd's hash of all versions up to a revision (0 for the latest). Reads every
@@ -228,12 +251,8 @@ impl KvView {
     }
 
     /// The keys of a lease, in order. Empty if the lease does not exist.
-    ///
-    /// # Errors
-    ///
-    /// If the disk fails.
-    pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, StorageError> {
-        leases::keys(self.view.as_ref(), id).collect()
+    pub fn lease_keys(&self, id: i64) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
+        leases::keys(self.view.as_ref(), id)
     }
 
     /// All leases, ordered by id. Negative ids come last.

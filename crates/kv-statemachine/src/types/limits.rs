@@ -34,6 +34,9 @@ pub const MAX_TOUCHED_BYTES: u64 = 384 << 20;
 /// How many scans of the latest keys one request may run to find what it touches, and again to
 /// build its response. A scan may have to skip any number of tombstones before it finds a key. A
 /// range takes one scan, or three if it has a limit.
+///
+/// This is for a transaction whose lists have at most 128 items, etcd's default. The limit grows in
+/// proportion to a longer list, so only nested transactions can reach it.
 pub const MAX_SCANS: u64 = 512;
 
 /// How many bytes of values a transaction may rewrite with `ignore_value`. Each value is written
@@ -60,14 +63,8 @@ pub const MAX_REMOVED_BYTES: usize = 16 << 20;
 /// The maximum number of alarms. At the limit, a node stops proposing operator alarms.
 pub const MAX_ALARMS: usize = 1000;
 
-/// The memory limit for a member's watchers, in bytes: enough for two million with short keys.
-pub const MAX_WATCHER_BYTES: u64 = 1 << 30;
-
 /// How many bytes of events one watch stream may queue. A single revision may exceed this.
 pub const MAX_WATCH_QUEUE_BYTES: usize = 4 << 20;
-
-/// While the events in all queues exceed this many bytes, each queue is limited to 64 KiB.
-pub const MAX_QUEUED_WATCH_BYTES: u64 = 256 << 20;
 
 /// How many bytes of keys and values one lease may hold, since they are deleted in one revision.
 /// They are charged as for [`MAX_TOUCHED_BYTES`].
@@ -79,9 +76,6 @@ pub const MAX_LEASE_LOOKUPS: usize = 10_000;
 
 /// The maximum lease TTL in seconds, as in etcd.
 pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
-
-/// A read of at most this many bytes of keys and values counts as small.
-pub(crate) const SMALL_READ_BYTES: u64 = 2 << 20;
 
 /// A delete whose estimated on-disk size is below this many bytes is proposed without being
 /// measured. This is far below the limit for a delete because data on disk is compressed.

@@ -61,6 +61,14 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// The number of steps in the longer branch of a transaction, at all depths; otherwise 1.
+    pub fn steps(&self) -> u64 {
+        match self {
+            Operation::Txn(txn) => txn.max_branch_cost(&|_| 1),
+            _ => 1,
+        }
+    }
+
     /// The format version that a member must support to apply this command (docs/upgrades.md). A
     /// node proposes the command only if all members support that version. Applying it raises the
     /// state to that version, after which older releases reject the state.
@@ -316,6 +324,15 @@ impl TxnRequest {
         let of_branch =
             |steps: &[RequestOp]| steps.iter().map(of_step).fold(0, u64::saturating_add);
         of_branch(&self.success).max(of_branch(&self.failure))
+    }
+
+    /// The length of the longest list of comparisons or steps, at any depth.
+    pub(crate) fn longest_list(&self) -> usize {
+        let nested = self.success.iter().chain(&self.failure).map(|step| match step {
+            RequestOp::Txn(txn) => txn.longest_list(),
+            _ => 0,
+        });
+        nested.fold(self.compare.len().max(self.success.len()).max(self.failure.len()), usize::max)
     }
 }
 

@@ -8,12 +8,16 @@ use raft_core::Index;
 
 use crate::types::alarm::Alarm;
 use crate::types::error::KvError;
+use crate::types::limits::READ_ROW_OVERHEAD;
 
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Reply {
     /// The outcome. If it is an error, the command changed nothing.
     pub outcome: Result<Response, KvError>,
+    /// How long this replica took to apply the command; zero unless the state machine
+    /// [has a clock](crate::KvStateMachine::set_clock).
+    pub took: Duration,
 }
 
 /// The response to a command that was applied.
@@ -57,6 +61,16 @@ pub enum Response {
 }
 
 impl Response {
+    /// The memory that the keys and values in this response take, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        match self {
+            Response::Put(response) => memory_bytes(response.prev_kv.as_slice()),
+            Response::DeleteRange(response) => memory_bytes(&response.prev_kvs),
+            Response::Txn(response) => response.memory_bytes(),
+            _ => 0,
+        }
+    }
+
     /// The revision for the response header, if there is one.
     pub fn revision(&self) -> Option<i64> {
         match self {
@@ -92,6 +106,13 @@ pub struct KeyValue {
     pub value: Bytes,
     /// The lease that the key is attached to, or 0 for none.
     pub lease: i64,
+}
+
+impl KeyValue {
+    /// The memory that this takes in a response, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        READ_ROW_OVERHEAD + (self.key.len() + self.value.len()) as u64
+    }
 }
 
 impl fmt::Display for KeyValue {
@@ -236,4 +257,20 @@ impl fmt::Display for StateHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
+}
+
+impl TxnResponse {
+    fn memory_bytes(&self) -> u64 {
+        let of_step = |step: &ResponseOp| match step {
+            ResponseOp::Range(response) => memory_bytes(&response.kvs),
+            ResponseOp::Put(response) => memory_bytes(response.prev_kv.as_slice()),
+            ResponseOp::DeleteRange(response) => memory_bytes(&response.prev_kvs),
+            ResponseOp::Txn(response) => response.memory_bytes(),
+        };
+        self.responses.iter().map(|step| READ_ROW_OVERHEAD + of_step(step)).sum()
+    }
+}
+
+fn memory_bytes(kvs: &[KeyValue]) -> u64 {
+    kvs.iter().map(KeyValue::memory_bytes).sum()
 }

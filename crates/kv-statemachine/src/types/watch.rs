@@ -93,4 +93,9 @@ pub enum WatchUpdate {
         /// The lowest revision that a watcher can start at.
         compact_revision: i64,
     },
+    /// The watcher has ended because its events of one revision can never fit in memory.
+    TooLarge {
+        /// The watcher.
+        watcher: i64,
+    },
 }

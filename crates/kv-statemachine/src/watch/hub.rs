@@ -1,24 +1,25 @@
 //! The hub delivers new changes to all up-to-date watchers: those that have received all earlier
 //! changes.
+//!
+//! Only the thread that calls [`WatchHub::distribute`] touches the index of watchers. Streams leave
+//! their requests in an inbox, which is locked only briefly. So neither they nor the state machine
+//! ever wait while the hub reads a large revision.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use raft_core::planted;
 use raft_storage::{Mutation, StorageError};
 
-use super::queue::{Queue, lock};
-use super::{
-    BATCH_BYTES, BatchLimits, EventBatch, MAX_REVISION_BYTES, WatchConfig, Watcher, WatcherIndex,
-};
-use crate::mvcc::rows::{LATEST, Version};
+use super::WatchConfig;
+use super::batch::{EventBatch, Plan, WatcherIndex};
+use super::queue::{Counts, Queue, WatchCounts, Watcher, lock, wake};
+use crate::mvcc::rows::{Change, LATEST, Version, changes};
 use crate::read::view::{KvView, LatestView};
-use crate::types::error::KvError;
-use crate::types::limits::MAX_WATCHER_BYTES;
 
-/// The value of [`WatchHub::read_through`] if there are no up-to-date watchers.
+/// The value of [`WatchHub::read_through`] if there are no watchers.
 const NO_WATCHERS: i64 = i64::MAX;
 
 /// The maximum number of bytes that [`WatchHub::offer`] caches.
@@ -28,9 +29,9 @@ const MAX_OFFERED_BYTES: usize = 4 << 20;
 pub struct WatchHub {
     latest: LatestView,
     up_to_date: Mutex<UpToDate>,
-    /// The revision up to which no up-to-date watcher still needs history: [`UpToDate::through`],
-    /// or [`NO_WATCHERS`]. It is outside the lock because the state machine must never wait for the
-    /// hub.
+    inbox: Mutex<Inbox>,
+    /// The revision up to which no up-to-date watcher still needs history: [`Inbox::through`], or
+    /// [`NO_WATCHERS`].
     read_through: AtomicI64,
     /// The rows from [`WatchHub::offer`], and their size in bytes.
     offered: Mutex<(Vec<Bytes>, usize)>,
@@ -42,45 +43,30 @@ pub struct WatchHub {
     pub(super) counts: Arc<Counts>,
 }
 
-/// The watchers that are up to date.
+/// What only [`WatchHub::distribute`] uses.
 #[derive(Default)]
-pub(super) struct UpToDate {
-    /// The watchers have received all changes up to this revision.
+struct UpToDate {
+    watchers: WatcherIndex,
+    /// Ended watchers that may still be in the index. Each batch removes some of them.
+    ended: Vec<Watchers>,
+}
+
+/// Any number of watchers, handed over in constant time.
+pub(super) type Watchers = Box<dyn Iterator<Item = Arc<Watcher>> + Send>;
+
+/// What streams and the hub tell each other.
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// The up-to-date watchers have received all changes up to this revision.
     pub through: i64,
-    pub watchers: WatcherIndex,
-    /// The streams to wake when the hub has read further, by stream number.
+    /// The number of watchers, including those that are behind.
+    watchers: u64,
+    /// The watchers to add to the index.
+    pub joining: Vec<Arc<Watcher>>,
+    /// The watchers to remove from it.
+    ended: Vec<Watchers>,
+    /// The streams to wake after the next batch, by number.
     pub waiting: BTreeMap<u64, Arc<Queue>>,
-}
-
-/// Counters across all streams.
-#[derive(Default)]
-pub(super) struct Counts {
-    /// The number of streams ever created.
-    pub all_streams: AtomicU64,
-    /// The number of open streams.
-    pub streams: AtomicU64,
-    pub watchers: AtomicU64,
-    pub watcher_bytes: AtomicU64,
-    pub behind: AtomicU64,
-    pub events: AtomicU64,
-    /// The size of all updates in the queues.
-    pub queued_bytes: AtomicU64,
-}
-
-/// Watch statistics of a store, for metrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WatchCounts {
-    /// The number of streams.
-    pub streams: u64,
-    /// The number of watchers.
-    pub watchers: u64,
-    /// The number of watchers that are behind: they still need older changes.
-    pub behind: u64,
-    /// The total number of events delivered. An event counts once per watcher that receives it.
-    pub events: u64,
-    /// The size of all queued updates, in bytes. A value shared by several updates is counted for
-    /// each of them.
-    pub queued_bytes: u64,
 }
 
 impl WatchHub {
@@ -88,6 +74,7 @@ impl WatchHub {
         WatchHub {
             latest,
             up_to_date: Mutex::default(),
+            inbox: Mutex::default(),
             read_through: AtomicI64::new(NO_WATCHERS),
             offered: Mutex::default(),
             has_ended: AtomicBool::new(false),
@@ -97,9 +84,9 @@ impl WatchHub {
         }
     }
 
-    /// Registers the callback to run after each commit that has changes for
-    /// [`WatchHub::distribute`]. It runs on the apply thread, so it must return quickly. Only the
-    /// first registration takes effect.
+    /// Registers the callback to run whenever there is work for [`WatchHub::distribute`]. It also
+    /// runs on the apply thread, so it must return quickly. Only the first registration takes
+    /// effect.
     pub fn set_wake(&self, wake: impl Fn() + Send + Sync + 'static) {
         // An error means that a callback is already registered.
         let _ = self.wake.set(Box::new(wake));
@@ -111,74 +98,124 @@ impl WatchHub {
         let _ = self.config.set(config);
     }
 
-    /// Returns the latest state of the store.
-    pub(super) fn view(&self) -> KvView {
-        self.latest.read().clone()
-    }
-
-    pub(super) fn config(&self) -> &WatchConfig {
-        self.config.get_or_init(WatchConfig::default)
-    }
-
-    /// Delivers new changes to the up-to-date watchers. Returns whether more remain.
+    /// Lets watchers join, and delivers one batch of new changes. Returns whether work remains.
+    ///
+    /// `view` must be taken before the call. A watcher that is added during the call then starts
+    /// after all changes that the call reads.
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
     pub fn distribute(&self, view: &KvView) -> Result<bool, StorageError> {
-        let mut up_to_date = lock(&self.up_to_date);
-        let first = up_to_date.through + 1;
-        if up_to_date.watchers.is_empty() || view.revision() < first {
-            return Ok(false);
-        }
-        // Changes that the hub has not read can be missing only after a snapshot install.
-        let is_complete = first >= view.first_complete_revision();
-        let &WatchConfig { live_changes, live_revision, queue_bytes, .. } = self.config();
-        let limits = BatchLimits {
-            changes: live_changes,
-            bytes: BATCH_BYTES,
-            revision_changes: live_revision,
-            revision_bytes: MAX_REVISION_BYTES,
+        let UpToDate { watchers, ended } = &mut *lock(&self.up_to_date);
+        let (mut through, joining) = {
+            let mut inbox = self.inbox();
+            if view.revision() < inbox.through {
+                return Ok(true);
+            }
+            ended.append(&mut inbox.ended);
+            (inbox.through, std::mem::take(&mut inbox.joining))
         };
+        for _ in 0..self.config().history_changes {
+            let Some(last) = ended.last_mut() else { break };
+            match last.next() {
+                Some(watcher) => watchers.remove(&watcher),
+                None => drop(ended.pop()),
+            }
+        }
+        for watcher in self.close_gap(view, through, joining)? {
+            watchers.insert(&watcher);
+            if watcher.is_behind.load(Ordering::Relaxed) {
+                watcher.set_behind(&mut watcher.queue.lock(), false);
+            }
+        }
+        if through < view.revision() {
+            through = self.deliver_next(view, through + 1, watchers)?;
+        }
+        let mut inbox = self.inbox();
+        inbox.through = inbox.through.max(through);
+        self.publish(&inbox);
+        let waiting = std::mem::take(&mut inbox.waiting);
+        drop(inbox);
+        waiting.values().for_each(|queue| wake(queue.lock()));
+        Ok(through < view.revision() || !ended.is_empty())
+    }
+
+    /// Delivers the changes up to `through` that joining watchers lack, and returns the watchers
+    /// that are then up to date. If that would delay the others, they stay behind instead.
+    fn close_gap(
+        &self,
+        view: &KvView,
+        through: i64,
+        mut joining: Vec<Arc<Watcher>>,
+    ) -> Result<Vec<Arc<Watcher>>, StorageError> {
+        joining.retain(|watcher| !watcher.has_ended());
+        planted!(JoinsTooEarly, return Ok(joining));
+        let late: Vec<_> = joining.extract_if(.., |watcher| watcher.next() <= through).collect();
+        let Some(mut first) = late.iter().map(|watcher| watcher.next()).min() else {
+            return Ok(joining);
+        };
+        let mut gap = changes(view.view.as_ref(), Change::first_of(first), through);
+        if first < view.first_complete_revision()
+            || gap.nth(self.config().history_changes).is_some()
+        {
+            late.iter().for_each(|watcher| watcher.fall_behind(0));
+            return Ok(joining);
+        }
+        let mut index = WatcherIndex::default();
+        late.iter().for_each(|watcher| index.insert(watcher));
+        while first <= through && !index.is_empty() {
+            first = self.deliver(view, first, through, &mut index, &BTreeMap::new())? + 1;
+        }
+        joining.extend(index.take());
+        Ok(joining)
+    }
+
+    /// Delivers a batch of new changes from revision `first` on. Returns its last revision.
+    fn deliver_next(
+        &self,
+        view: &KvView,
+        first: i64,
+        watchers: &mut WatcherIndex,
+    ) -> Result<i64, StorageError> {
         let (rows, _) = std::mem::take(&mut *lock(&self.offered));
+        if first < view.first_complete_revision() {
+            // A snapshot has replaced the state. Each stream works out for itself whether the
+            // changes that it needs still exist.
+            watchers.take().iter().for_each(|watcher| watcher.fall_behind(first));
+        }
+        if watchers.is_empty() {
+            return Ok(view.revision());
+        }
         let versions = rows.iter().map(|row| Version::decode("latest", row));
         let versions = versions.collect::<Result<Vec<_>, _>>()?;
         let known = versions.iter().map(|version| (version.written, version)).collect();
-        let read = || EventBatch::read(view, &up_to_date.watchers, first, &limits, &known);
-        let Some(batch) = is_complete.then(read).transpose()?.flatten() else {
-            // Each stream works out for itself which changes its watchers need, and whether those
-            // changes still exist.
-            let watchers = up_to_date.watchers.take();
-            watchers.iter().for_each(|watcher| watcher.fall_behind(first));
-            self.finish(up_to_date, view.revision());
-            watchers.iter().for_each(|watcher| watcher.queue.wake());
-            return Ok(false);
-        };
-        let mut notified = Vec::with_capacity(batch.events.len());
-        for (watcher, events) in batch.events.into_values() {
-            if !watcher.queue.push_if_room(&watcher, batch.through, events, queue_bytes) {
-                up_to_date.watchers.remove(&watcher);
-                watcher.fall_behind(first);
-            }
-            notified.push(watcher);
-        }
-        let waiting = std::mem::take(&mut up_to_date.waiting);
-        self.finish(up_to_date, batch.through);
-        waiting.values().for_each(|queue| queue.wake());
-        notified.iter().for_each(|watcher| watcher.queue.wake());
-        Ok(batch.through < view.revision())
+        self.deliver(view, first, view.revision(), watchers, &known)
+    }
+
+    fn deliver(
+        &self,
+        view: &KvView,
+        first: i64,
+        last: i64,
+        watchers: &mut WatcherIndex,
+        known: &BTreeMap<Change, &Version>,
+    ) -> Result<i64, StorageError> {
+        let &WatchConfig { live_changes: changes, queue_bytes, .. } = self.config();
+        let plan = Plan { view: view.view.as_ref(), first, last, changes, queue_bytes, known };
+        let memory = |queue: &Queue| queue.memory.events.empty_permit();
+        let mut batch = EventBatch::read(&plan, watchers, memory)?;
+        batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(first));
+        batch.deliver();
+        Ok(batch.through)
     }
 
     /// The current counts.
     pub fn counts(&self) -> WatchCounts {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        WatchCounts {
-            streams: read(&self.counts.streams),
-            watchers: read(&self.counts.watchers),
-            behind: read(&self.counts.behind),
-            events: read(&self.counts.events),
-            queued_bytes: read(&self.counts.queued_bytes),
-        }
+        let Counts { streams, behind, events, queued_bytes, .. } = &*self.counts;
+        let [streams, behind, events, queued_bytes] =
+            [streams, behind, events, queued_bytes].map(|count| count.load(Ordering::Relaxed));
+        WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }
     }
 
     /// Caches a commit's new versions for the next [`WatchHub::distribute`], if there is room. This
@@ -226,64 +263,48 @@ impl WatchHub {
         }
     }
 
-    /// Locks the up-to-date watchers in order to add some. Unlock with [`WatchHub::finish`].
-    pub(super) fn lock_to_add(&self) -> MutexGuard<'_, UpToDate> {
-        let mut up_to_date = lock(&self.up_to_date);
-        if up_to_date.watchers.is_empty() {
+    /// Returns the latest state of the store.
+    pub(super) fn view(&self) -> KvView {
+        self.latest.read().clone()
+    }
+
+    pub(super) fn config(&self) -> &WatchConfig {
+        self.config.get_or_init(WatchConfig::default)
+    }
+
+    /// Locks the inbox. A queue may be locked after it, but not before.
+    pub(super) fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        lock(&self.inbox)
+    }
+
+    /// Counts a new watcher. Returns the inbox, and the latest and the compact revision. While the
+    /// inbox is locked, the hub starts no batch beyond that revision.
+    pub(super) fn count_watcher(&self) -> (MutexGuard<'_, Inbox>, i64, i64) {
+        let mut inbox = self.inbox();
+        inbox.watchers += 1;
+        if inbox.watchers == 1 {
             // Stop the removal of history before reading the latest revision. In the other order, a
             // commit between the two could remove changes after that revision.
             self.read_through.store(0, Ordering::SeqCst);
-            up_to_date.through = self.view().revision();
+            inbox.through = self.latest.read().revision();
+            self.publish(&inbox);
         }
-        up_to_date
+        let latest = self.latest.read();
+        (inbox, latest.revision(), latest.compact_revision())
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, UpToDate> {
-        lock(&self.up_to_date)
+    /// Forgets watchers that have ended. The hub's thread frees them.
+    pub(super) fn forget(&self, count: usize, watchers: Watchers) {
+        let mut inbox = self.inbox();
+        inbox.watchers -= count as u64;
+        inbox.ended.push(watchers);
+        self.publish(&inbox);
+        drop(inbox);
+        self.wake();
     }
 
-    /// The first revision that a progress notification may report to a watcher that is not behind.
-    /// A client may reconnect and resume from there. With an earlier revision, it would receive
-    /// changes from before its start, or duplicates of those already read from history.
-    pub(super) fn first_progress(&self, watcher: &Watcher) -> i64 {
-        let read = watcher.next() - 1;
-        planted!(ProgressGoesBack, let read = 0);
-        watcher.request.start_revision.max(read)
-    }
-
-    /// Unlocks the up-to-date watchers, which have now received all changes up to `through`.
-    pub(super) fn finish(&self, mut up_to_date: MutexGuard<'_, UpToDate>, through: i64) {
-        up_to_date.through = through;
-        let through = if up_to_date.watchers.is_empty() { NO_WATCHERS } else { through };
+    fn publish(&self, inbox: &Inbox) {
+        let through = if inbox.watchers == 0 { NO_WATCHERS } else { inbox.through };
         self.read_through.store(through, Ordering::SeqCst);
-    }
-}
-
-impl Counts {
-    /// Counts a new watcher.
-    ///
-    /// # Errors
-    ///
-    /// If the watchers would exceed their memory limit.
-    pub fn add_watcher(&self, bytes: u64) -> Result<(), KvError> {
-        if self.watcher_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_WATCHER_BYTES {
-            self.watcher_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(KvError::TooManyWatchers);
-        }
-        self.watchers.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
-
-    pub fn remove_watcher(&self, bytes: u64) {
-        self.watcher_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.watchers.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl Watcher {
-    /// Marks the watcher as behind: its queue has no room for the changes from revision `next` on.
-    fn fall_behind(self: &Arc<Watcher>, next: i64) {
-        self.advance(next);
-        self.queue.add_behind(Arc::clone(self));
     }
 }

@@ -1,36 +1,102 @@
-//! A stream's queue of updates that its owner has not consumed yet.
+//! What the hub, a history reader and a stream's owner share: the watchers, and the stream's queue
+//! of updates.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::Ordering;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use super::hub::Counts;
-use super::{Event, SMALL_BATCH_BYTES, WatchUpdate, Watcher};
-use crate::types::limits::MAX_QUEUED_WATCH_BYTES;
+use budget::Permit;
+
+use super::{Event, WatchMemory, WatchRequest, WatchUpdate};
 
 /// A watcher's events are coalesced into updates of up to this many bytes.
 const UPDATE_BYTES: usize = 1 << 20;
 
+/// One watcher of a stream.
+pub(super) struct Watcher {
+    /// The watcher's id within its stream.
+    pub id: i64,
+    /// Unique within the store.
+    pub number: u64,
+    pub request: WatchRequest,
+    /// The first revision to report.
+    pub first: i64,
+    /// All changes before this revision have been delivered. While the watcher is up to date, this
+    /// advances only with its own events.
+    pub next: AtomicI64,
+    /// Whether it is behind or joining. Changed only while the queue is locked.
+    pub is_behind: AtomicBool,
+    pub is_removed: AtomicBool,
+    /// The queue of its stream.
+    pub queue: Arc<Queue>,
+    pub _memory: Permit,
+}
+
+impl Watcher {
+    pub fn next(&self) -> i64 {
+        self.next.load(Ordering::Relaxed)
+    }
+
+    /// Records that all changes before `next` have been delivered.
+    pub fn advance(&self, next: i64) {
+        self.next.fetch_max(next, Ordering::Relaxed);
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Leaves the watcher to the history reader. It lacks the changes from revision `next` on.
+    pub fn fall_behind(self: &Arc<Watcher>, next: i64) {
+        self.advance(next);
+        let mut queued = self.queue.lock();
+        if !self.has_ended() {
+            self.set_behind(&mut queued, true);
+            queued.unread.push(Arc::clone(self));
+        }
+        wake(queued);
+    }
+
+    pub fn set_behind(&self, queued: &mut Queued, is_behind: bool) {
+        let is_behind = is_behind && !self.has_ended();
+        let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
+        // A closed queue has subtracted all its watchers from the counts.
+        if is_behind != was_behind && !self.queue.is_closed.load(Ordering::Relaxed) {
+            let all = &self.queue.counts.behind;
+            queued.behind = queued.behind + u64::from(is_behind) - u64::from(was_behind);
+            match is_behind {
+                true => all.fetch_add(1, Ordering::Relaxed),
+                false => all.fetch_sub(1, Ordering::Relaxed),
+            };
+        }
+    }
+}
+
 pub(super) struct Queue {
     /// The number of the stream.
     pub number: u64,
+    pub memory: WatchMemory,
+    pub counts: Arc<Counts>,
+    /// Whether the stream was dropped. Set while the queue is locked.
+    is_closed: AtomicBool,
     queued: Mutex<Queued>,
-    counts: Arc<Counts>,
 }
 
 #[derive(Default)]
 pub(super) struct Queued {
     updates: VecDeque<QueuedUpdate>,
-    bytes: usize,
+    pub bytes: usize,
+    /// The last revision that any watcher has received all changes of.
+    pub newest: i64,
     /// How many of the updates are stream-wide progress notifications.
     common_progress: usize,
     /// How many of those, oldest first, are cancelled and will be skipped.
     cancelled_progress: usize,
-    /// The watchers that are behind, by id. Their next changes must be read from history.
-    pub behind: BTreeMap<i64, Arc<Watcher>>,
-    /// Whether a [`HistoryReader`](super::HistoryReader) exists.
-    pub is_reading: bool,
+    /// The number of watchers that are behind or joining.
+    pub behind: u64,
+    /// The watchers that are behind, and that no history reader has seen yet.
+    pub unread: Vec<Arc<Watcher>>,
     /// The task that waits for updates.
     pub waker: Option<Waker>,
 }
@@ -38,91 +104,74 @@ pub(super) struct Queued {
 struct QueuedUpdate {
     update: WatchUpdate,
     bytes: usize,
+    memory: Vec<Permit>,
     /// The recipient, or `None` for all watchers of the stream. The update is dropped if its
     /// watcher has ended.
     watcher: Option<Arc<Watcher>>,
 }
 
 impl Queue {
-    pub fn new(counts: Arc<Counts>) -> Queue {
-        let number = counts.all_streams.fetch_add(1, Ordering::Relaxed);
-        Queue { number, queued: Mutex::default(), counts }
+    pub fn new(counts: Arc<Counts>, memory: WatchMemory) -> Queue {
+        counts.streams.fetch_add(1, Ordering::Relaxed);
+        let (number, is_closed) = (counts.next_number(), AtomicBool::new(false));
+        Queue { number, memory, counts, is_closed, queued: Mutex::default() }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Queued> {
         lock(&self.queued)
     }
 
-    /// Wakes the task that is waiting for updates. No lock may be held.
-    pub fn wake(&self) {
-        let waker = self.lock().waker.take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    /// Adds events if the queue stays within `max_bytes`. An empty queue accepts any amount,
-    /// because all changes of a revision must be in one update.
-    pub fn push_if_room(
-        &self,
-        watcher: &Arc<Watcher>,
-        revision: i64,
-        events: Vec<Event>,
-        max_bytes: usize,
-    ) -> bool {
-        let bytes: usize = events.iter().map(Event::bytes).sum();
-        let mut queued = self.lock();
-        let queued_by_all = self.counts.queued_bytes.load(Ordering::Relaxed);
-        let is_low_on_memory = queued_by_all > MAX_QUEUED_WATCH_BYTES;
-        let max_bytes = if is_low_on_memory { max_bytes.min(SMALL_BATCH_BYTES) } else { max_bytes };
-        let is_full = queued.bytes + bytes > max_bytes;
-        if is_full && !queued.updates.is_empty() {
-            return false;
-        }
-        self.push_events(&mut queued, watcher, revision, events, bytes);
-        true
-    }
-
-    /// Adds events of this size, even if there is no room.
+    /// Adds a watcher's events up to `revision`, whose size is `bytes`.
     pub fn push_events(
         &self,
-        queued: &mut Queued,
         watcher: &Arc<Watcher>,
         revision: i64,
         mut events: Vec<Event>,
         bytes: usize,
+        memory: Permit,
     ) {
+        let mut queued = self.lock();
+        if watcher.has_ended() {
+            return;
+        }
+        watcher.advance(revision + 1);
         self.counts.events.fetch_add(events.len() as u64, Ordering::Relaxed);
         self.counts.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         queued.bytes += bytes;
-        if let Some(QueuedUpdate { update, bytes: size, watcher: Some(last) }) =
-            queued.updates.back_mut()
-            && let WatchUpdate::Events { revision: end, events: earlier, .. } = update
-            && Arc::ptr_eq(last, watcher)
-            && *size + bytes <= UPDATE_BYTES
+        queued.newest = queued.newest.max(revision);
+        if let Some(last) = queued.updates.back_mut()
+            && let WatchUpdate::Events { revision: end, events: earlier, .. } = &mut last.update
+            && last.watcher.as_ref().is_some_and(|last| Arc::ptr_eq(last, watcher))
+            && last.bytes + bytes <= UPDATE_BYTES
         {
             earlier.append(&mut events);
             *end = revision;
-            *size += bytes;
+            last.bytes += bytes;
+            last.memory.push(memory);
             return;
         }
         let update = WatchUpdate::Events { watcher: watcher.id, revision, events };
-        let watcher = Some(Arc::clone(watcher));
-        queued.updates.push_back(QueuedUpdate { update, bytes, watcher });
+        let (memory, watcher) = (vec![memory], Some(Arc::clone(watcher)));
+        queued.updates.push_back(QueuedUpdate { update, bytes, memory, watcher });
     }
 
     /// Adds an update without events, for one watcher or for all.
     pub fn push(&self, queued: &mut Queued, watcher: Option<&Arc<Watcher>>, update: WatchUpdate) {
-        queued.common_progress += usize::from(watcher.is_none());
-        queued.updates.push_back(QueuedUpdate { update, bytes: 0, watcher: watcher.cloned() });
+        if !watcher.is_some_and(|watcher| watcher.has_ended()) {
+            queued.common_progress += usize::from(watcher.is_none());
+            let (memory, watcher) = (Vec::new(), watcher.cloned());
+            queued.updates.push_back(QueuedUpdate { update, bytes: 0, memory, watcher });
+        }
     }
 
-    /// Pops the next update.
-    pub fn take(&self, queued: &mut Queued) -> Option<WatchUpdate> {
-        while let Some(QueuedUpdate { update, bytes, watcher }) = queued.updates.pop_front() {
-            self.subtract_bytes(queued, bytes);
+    /// Pops the next update, with the permits for its memory.
+    pub fn take(&self, queued: &mut Queued) -> Option<(WatchUpdate, Vec<Permit>)> {
+        while let Some(QueuedUpdate { update, bytes, memory, watcher }) = queued.updates.pop_front()
+        {
+            queued.bytes -= bytes;
+            self.counts.queued_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
             let is_cancelled = match watcher {
-                Some(watcher) => watcher.has_ended.load(Ordering::Relaxed),
+                Some(watcher) => watcher.has_ended(),
                 None => {
                     queued.common_progress -= 1;
                     let is_cancelled = queued.cancelled_progress > 0;
@@ -131,19 +180,10 @@ impl Queue {
                 }
             };
             if !is_cancelled {
-                return Some(update);
+                return Some((update, memory));
             }
         }
         None
-    }
-
-    /// Ends a watcher. Its queued updates are dropped.
-    pub fn remove(&self, watcher: &Arc<Watcher>) {
-        let mut queued = self.lock();
-        watcher.has_ended.store(true, Ordering::Relaxed);
-        if queued.is_behind(watcher) {
-            self.remove_behind(&mut queued, watcher);
-        }
     }
 
     /// Cancels the queued stream-wide progress notifications. Returns whether there were any.
@@ -154,28 +194,14 @@ impl Queue {
         are_some
     }
 
-    /// Removes all updates.
-    pub fn clear(&self) {
+    /// Ends all watchers. Emptying the queue breaks the reference cycle with them.
+    pub fn close(&self) {
         let mut queued = self.lock();
-        queued.updates.clear();
-        (queued.common_progress, queued.cancelled_progress) = (0, 0);
-        let bytes = queued.bytes;
-        self.subtract_bytes(&mut queued, bytes);
-    }
-
-    pub fn add_behind(&self, watcher: Arc<Watcher>) {
-        self.counts.behind.fetch_add(1, Ordering::Relaxed);
-        self.lock().behind.insert(watcher.id, watcher);
-    }
-
-    pub fn remove_behind(&self, queued: &mut Queued, watcher: &Watcher) {
-        self.counts.behind.fetch_sub(1, Ordering::Relaxed);
-        queued.behind.remove(&watcher.id);
-    }
-
-    fn subtract_bytes(&self, queued: &mut Queued, bytes: usize) {
-        queued.bytes -= bytes;
+        self.is_closed.store(true, Ordering::Relaxed);
+        let Queued { bytes, behind, .. } = std::mem::take(&mut *queued);
         self.counts.queued_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+        self.counts.behind.fetch_sub(behind, Ordering::Relaxed);
+        self.counts.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -184,11 +210,46 @@ impl Queued {
     pub fn is_empty(&self) -> bool {
         self.updates.is_empty()
     }
+}
 
-    /// Whether this watcher is behind. Compares by identity, because ids can be reused.
-    pub fn is_behind(&self, watcher: &Arc<Watcher>) -> bool {
-        self.behind.get(&watcher.id).is_some_and(|found| Arc::ptr_eq(found, watcher))
+/// Unlocks a queue, and wakes the task that is waiting for its updates.
+pub(super) fn wake(mut queued: MutexGuard<'_, Queued>) {
+    let waker = queued.waker.take();
+    drop(queued);
+    waker.into_iter().for_each(Waker::wake);
+}
+
+/// Counters across all streams; see [`WatchCounts`].
+#[derive(Default)]
+pub(super) struct Counts {
+    last_number: AtomicU64,
+    pub streams: AtomicU64,
+    pub behind: AtomicU64,
+    pub events: AtomicU64,
+    pub queued_bytes: AtomicU64,
+}
+
+impl Counts {
+    /// A number for a new stream or watcher.
+    pub fn next_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Ordering::Relaxed)
     }
+}
+
+/// Watch statistics of a store, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WatchCounts {
+    /// The number of streams.
+    pub streams: u64,
+    /// The number of watchers.
+    pub watchers: u64,
+    /// The number of watchers that are behind: they still need older changes.
+    pub behind: u64,
+    /// The total number of events delivered. An event counts once per watcher that receives it.
+    pub events: u64,
+    /// The size of all queued updates, in bytes. A value shared by several updates is counted for
+    /// each of them.
+    pub queued_bytes: u64,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

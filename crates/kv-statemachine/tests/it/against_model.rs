@@ -69,7 +69,11 @@ fn run_sequence(seed: u64, steps: u64) {
             view.leases().map(|lease| lease.expect("access in-memory store").id).collect();
         assert_eq!((found, view.lease_count()), (ids.clone(), ids.len() as u64), "{at}");
         for id in ids {
-            assert_eq!(view.lease_keys(id).unwrap(), model.lease_keys(id), "{at}: lease {id}");
+            assert_eq!(
+                view.lease_keys(id).map(Result::unwrap).collect::<Vec<_>>(),
+                model.lease_keys(id),
+                "{at}: lease {id}"
+            );
         }
         for _ in 0..2 {
             let request = random::range(&mut rng, model.revision());
@@ -106,7 +110,7 @@ fn authorization_matches_the_model() {
             let outcome = model.apply_as(caller, &operation, entry.position());
             assert_eq!(
                 node.apply(&[entry]).unwrap(),
-                [Some(Reply { outcome })],
+                [Some(Reply { outcome, took: Default::default() })],
                 "{at}: {operation:?}"
             );
             if rng.one_in(30) {

@@ -51,7 +51,13 @@ fn a_restored_store_behaves_like_the_original() {
             let [found, expected] = [&copy, &original].map(|node| {
                 let view = node.view();
                 let leases = view.leases().map(Result::unwrap);
-                let leases = leases.map(|it| (it.id, it.ttl(), view.lease_keys(it.id).unwrap()));
+                let leases = leases.map(|it| {
+                    (
+                        it.id,
+                        it.ttl(),
+                        view.lease_keys(it.id).map(Result::unwrap).collect::<Vec<_>>(),
+                    )
+                });
                 let hash = view.hash_kv(request.revision, &|| false).ok();
                 (view.range(&request).ok(), hash, leases.collect::<Vec<_>>())
             });

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kv_statemachine::{
-    CompactRequest, DeleteRangeRequest, KeyRange, Operation, PutRequest, RangeRequest, RequestOp,
-    SortOrder, SortTarget, TxnRequest,
+    CompactRequest, DeleteRangeRequest, KeyRange, KvView, Operation, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
 
 use crate::support::Node;
@@ -158,7 +158,7 @@ fn small_reads_read_little() {
                         ..RangeRequest::of(range.clone())
                     };
                     let before = node.store.reads();
-                    let response = view.range_if_small(&request).expect("access in-memory store");
+                    let response = range_if_small(&view, &request);
                     let cost = node.store.reads() - before;
                     assert!(cost <= 65 + 2 * 256, "{cost} rows for {request:?}");
                     if let Some(response) = response {
@@ -176,18 +176,7 @@ fn small_reads_read_little() {
         (0..64).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), vec![7; 1 << 19]))),
     );
     let few = RangeRequest { limit: 64, ..RangeRequest::of(KeyRange::prefix("k")) };
-    assert_eq!(
-        node.view().range_if_small(&few).expect("access in-memory store"),
-        None,
-        "large values"
-    );
-    for (form, request) in [
-        ("counted", RangeRequest { count_only: true, ..few.clone() }),
-        ("the first", RangeRequest { limit: 1, ..few }),
-    ] {
-        let response = node.view().range_if_small(&request).expect("access in-memory store");
-        assert_eq!(response.map(|response| response.count), Some(64), "{form}: others are large");
-    }
+    assert_eq!(range_if_small(&node.view(), &few), None, "large values");
 }
 
 /// A count at an older revision reads which keys were created and deleted since, and no values.
@@ -206,7 +195,7 @@ fn counting_at_an_old_revision_reads_no_values() {
         ..TxnRequest::default()
     };
     let cost = node.view().measure(&Operation::Txn(txn)).expect("measure transaction");
-    assert!(!cost.is_response_large, "{cost:?}");
+    assert!(cost.response_bytes < 1000, "{cost:?}");
 }
 
 /// A compaction makes progress even if each batch of commands contains the next one.
@@ -228,4 +217,10 @@ fn constant_compactions_do_not_stop_the_removal() {
         rows.push(node.rows().len());
     }
     assert!(rows[799] <= rows[10] + 10, "{} rows, then {}", rows[10], rows[799]);
+}
+
+/// Reads a range, unless that takes more than 256 rows.
+fn range_if_small(view: &KvView, request: &RangeRequest) -> Option<RangeResponse> {
+    view.if_small(64 << 10, |view| view.range(request))
+        .map(|it| it.expect("access in-memory store"))
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kv_statemachine::background::leases::{LeaseKeeper, LeaseResponse, LeaseTiming};
+use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
 use kv_statemachine::limits::MAX_LEASE_BYTES;
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, GrantLeaseRequest, KvError,
@@ -78,9 +78,19 @@ impl Leader {
         }
     }
 
+    /// The first two steps of a request. `unapplied` are the committed entries after the state.
+    fn call(&mut self, now: Time, renews: Option<i64>, unapplied: &[Entry]) -> LeaseCall {
+        let mut call =
+            self.keeper.arrive(now, Some(self.term), renews).expect("node is the leader");
+        let view = self.node.view();
+        let read_index = unapplied.last().map_or(view.applied().index, |entry| entry.index);
+        self.keeper.read_log(&view, &mut call, read_index, unapplied);
+        call
+    }
+
     fn renew(&mut self, arrived: Time, now: Time, lease: i64) -> LeaseResponse {
         let leads = Some(self.term);
-        let call = LeaseKeeper::begin(arrived, leads).expect("node is the leader");
+        let call = self.call(arrived, Some(lease), &[]);
         self.keeper
             .renew(now, &self.node.view(), leads, call, lease)
             .expect("access in-memory store")
@@ -88,7 +98,7 @@ impl Leader {
 
     fn remaining(&mut self, now: Time, lease: i64) -> Duration {
         let leads = Some(self.term);
-        let call = LeaseKeeper::begin(now, leads).expect("node is the leader");
+        let call = self.call(now, None, &[]);
         let view = self.node.view();
         let response = self.keeper.time_to_live(now, &view, leads, call, lease);
         match response.expect("access in-memory store") {
@@ -141,15 +151,37 @@ fn a_renewal_is_confirmed_in_time_or_not_at_all() {
     leader.write(grant(1, 5));
     leader.run(at(0));
     assert_eq!(leader.renew(at(1000), at(2001), 1), LeaseResponse::Retry);
-    let call = LeaseKeeper::begin(at(1000), Some(Term(1))).expect("node is the leader");
+    let call = leader.call(at(1000), Some(1), &[]);
     for leads in [None, Some(Term(2))] {
         let view = leader.node.view();
         let response = leader.keeper.renew(at(1000), &view, leads, call, 1);
         assert_eq!(response.expect("access in-memory store"), LeaseResponse::Retry, "{leads:?}");
     }
-    assert_eq!(LeaseKeeper::begin(at(1000), None), None);
-    leader.run(at(5000));
-    assert!(!leader.has(1), "no renewal counted");
+    leader.run(at(5999));
+    assert!(leader.has(1), "a lease does not expire while its renewal waits");
+    leader.run(at(6000));
+    assert!(!leader.has(1));
+    assert_eq!(leader.keeper.arrive(at(6000), None, [1]), None);
+}
+
+#[test]
+fn a_renewal_takes_the_unapplied_entries_into_account() {
+    let mut leader = Leader::new();
+    leader.write(grant(1, 5));
+    leader.write(grant(2, 5));
+    let put = Operation::Put(PutRequest::of("a", "1"));
+    let operations = [put, Operation::RevokeLease { lease: 2 }, grant(3, 7)];
+    let mut index = leader.node.view().applied().index;
+    let unapplied = operations.map(|operation| {
+        index = index.next();
+        Entry { index, ..leader.node.entry(operation) }
+    });
+    let (call, view) = (leader.call(at(0), None, &unapplied), leader.node.view());
+    let renew = |lease| match leader.keeper.renew(at(0), &view, Some(Term(1)), call, lease) {
+        Ok(LeaseResponse::Remaining { remaining, .. }) => format!("{remaining:?}"),
+        other => format!("{other:?}"),
+    };
+    assert_eq!([1, 2, 3, 4].map(renew), ["5s", "Ok(Retry)", "7s", "Ok(NotFound)"]);
 }
 
 #[test]
@@ -200,7 +232,7 @@ fn an_older_state_is_rejected() {
     leader.write(grant(1, 50));
     leader.run(at(0));
     let leads = Some(Term(1));
-    let call = LeaseKeeper::begin(at(0), leads).expect("node is the leader");
+    let call = leader.call(at(0), Some(1), &[]);
     let response =
         leader.keeper.renew(at(0), &old, leads, call, 1).expect("access in-memory store");
     assert_eq!(response, LeaseResponse::Retry);
@@ -258,17 +290,18 @@ fn a_long_lease_is_renewed_through_the_log() {
     leader.run(at(0));
     let response = leader.renew(at(90_000), at(90_000), 1);
     let LeaseResponse::Propose(lease) = response else { panic!("{response:?}") };
-    // A long lease lasts an election timeout longer than its TTL.
-    leader.run(at(100_999));
-    let expired = leader.due(at(101_000));
+    // The renewal is not committed for a whole TTL.
+    leader.run(at(189_999));
+    let expired = leader.due(at(190_000));
     leader.write(Operation::RenewLease { lease: 1, granted_at: lease.granted_at });
     let [event] = expired.try_into().expect("exactly one expiry");
     leader.write(Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event }));
     assert!(leader.has(1), "the renewal was first");
-    leader.run(at(102_000));
-    leader.run(at(202_999));
+    // A long lease lasts an election timeout longer than its TTL.
+    leader.run(at(191_000));
+    leader.run(at(291_999));
     assert!(leader.has(1));
-    leader.run(at(203_000));
+    leader.run(at(292_000));
     assert!(!leader.has(1));
 }
 

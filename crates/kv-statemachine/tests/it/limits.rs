@@ -189,7 +189,9 @@ fn a_response_that_is_too_large_has_only_the_revision() {
     node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
     let check = |node: &Node, operation: &Operation| {
         let measured = node.view().measure(operation);
-        measured.map(|measured| measured.is_response_large).map_err(|error| error.to_string())
+        measured
+            .map(|measured| measured.response_bytes > MIB as u64)
+            .map_err(|error| error.to_string())
     };
     let (fits, does_not) = (read_and_write(3), read_and_write(4));
     assert_eq!(check(&node, &fits), Ok(true), "the response is large");
@@ -337,7 +339,7 @@ fn rewritten_values_are_measured() {
     let keep = |n: u64| PutRequest { ignore_value: true, ..PutRequest::of(format!("k{n}"), "") };
     let steps = |count| (0..count).map(|n| RequestOp::Put(keep(n))).collect();
     let rewritten = |operation| node.view().measure(&operation).expect("measure write");
-    let of = |mib: u64| WriteCost { rewritten_bytes: mib << 20, is_response_large: false };
+    let of = |mib: u64| WriteCost { rewritten_bytes: mib << 20, response_bytes: 0 };
     assert_eq!(rewritten(Operation::Put(keep(1))), of(1));
     assert_eq!(rewritten(txn(steps(3), steps(40))), of(40));
     assert_eq!(

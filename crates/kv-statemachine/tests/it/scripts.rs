@@ -131,7 +131,7 @@ impl goldenscript::Runner for Session {
                 let view = self.node.view();
                 for lease in view.leases() {
                     let Lease { id, ttl_seconds, granted_at, renewed_at, .. } = lease?;
-                    let keys = view.lease_keys(id)?;
+                    let keys = view.lease_keys(id).collect::<Result<Vec<_>, _>>()?;
                     let keys: Vec<_> =
                         keys.iter().map(|key| key.escape_ascii().to_string()).collect();
                     let keys = keys.join(" ");

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 
+use budget::Permit;
 use bytes::Bytes;
-use kv_statemachine::watch::{Event, EventKind, WatchRequest, WatchStream, WatchUpdate};
+use kv_statemachine::watch::{
+    Event, EventKind, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
+};
 use kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
     RangeRequest,
@@ -19,7 +22,7 @@ type Keys = BTreeMap<Bytes, KeyValue>;
 /// The next update, if there is one without reading history.
 fn poll(stream: &mut WatchStream) -> Option<WatchUpdate> {
     match stream.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(update) => Some(update),
+        Poll::Ready((update, _)) => Some(update),
         Poll::Pending => None,
     }
 }
@@ -33,13 +36,13 @@ fn distribute(node: &Node) {
 /// Drains all available updates.
 fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
     let mut updates = Vec::new();
-    distribute(node);
     loop {
+        distribute(node);
         while let Some(update) = poll(stream) {
             updates.push(update);
         }
         match stream.history() {
-            Some(history) => history.run().expect("access in-memory store"),
+            Some(history) => history.run(Permit::default()).expect("access in-memory store"),
             None => return updates,
         }
     }
@@ -72,7 +75,7 @@ fn compact(revision: i64) -> Operation {
 }
 
 fn stream(node: &Node) -> WatchStream {
-    WatchStream::new(node.machine.reader())
+    WatchStream::new(node.machine.reader(), WatchMemory::default())
 }
 
 #[test]
@@ -249,12 +252,79 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
             *returned.entry(watcher).or_default() += events.len();
         }
         let Some(history) = stream.history() else { break };
-        history.run().expect("access in-memory store");
+        history.run(Permit::default()).expect("access in-memory store");
     }
     assert_eq!(returned, (1..=WATCHERS).map(|id| (id, KEYS)).collect());
 }
 
 /// A client that stops reading uses bounded memory, and receives all events when it resumes.
+/// Puts keys under `big/`, and deletes them in one revision.
+fn fill_and_delete(node: &mut Node, keys: usize) {
+    node.run_all((0..keys).map(|key| Operation::Put(PutRequest::of(format!("big/{key}"), "v"))));
+    distribute(node);
+    node.run(Operation::DeleteRange(DeleteRangeRequest {
+        range: KeyRange::prefix("big/"),
+        prev_kv: false,
+    }));
+}
+
+#[test]
+fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
+    const KEYS: usize = 12_000;
+    let mut node = Node::new();
+    let mut streams: Vec<_> = (0..100).map(|_| stream(&node)).collect();
+    for stream in &mut streams {
+        stream.add(1, KeyRange::single("a").into()).unwrap();
+    }
+    fill_and_delete(&mut node, KEYS);
+    node.run(put("a", "1"));
+    let before = node.store.reads();
+    assert!(streams.iter_mut().all(|stream| events(&node, stream).len() == 1));
+    let rows = node.store.reads() - before;
+    assert!(rows < 3 * KEYS as u64, "{rows} rows were read");
+}
+
+/// Comparing each change with each range would take 400 million steps.
+#[test]
+fn the_cost_of_a_change_does_not_grow_with_the_watchers_of_other_ranges() {
+    let time_with = |watchers: i64| {
+        let mut node = Node::new();
+        let mut stream = stream(&node);
+        for id in 1..=watchers {
+            stream.add(id, KeyRange::prefix(format!("a/{id}/")).into()).unwrap();
+        }
+        fill_and_delete(&mut node, 20_000);
+        let began = std::time::Instant::now();
+        assert_eq!(updates(&node, &mut stream), []);
+        began.elapsed()
+    };
+    // Other processes only ever add time.
+    assert!((0..3).any(|_| time_with(20_000) < 30 * time_with(1)));
+}
+
+#[test]
+fn many_watchers_catch_up_while_others_write() {
+    const WATCHERS: i64 = 20_000;
+    let mut node = Node::new();
+    node.run(put("x", "0"));
+    fill_and_delete(&mut node, 100);
+    let mut stream = stream(&node);
+    for id in 1..=WATCHERS {
+        let request =
+            WatchRequest { start_revision: 2, ..KeyRange::single(format!("w/{id}")).into() };
+        stream.add(id, request).unwrap();
+    }
+    // A write comes between each read of the history and its delivery.
+    for _ in 0..10 {
+        let batch = stream.history().map(|history| history.read(Permit::default()).unwrap());
+        node.run(put("x", "1"));
+        distribute(&node);
+        batch.into_iter().for_each(|batch| batch.deliver());
+        assert_eq!(poll(&mut stream), None);
+    }
+    assert_eq!(node.machine.reader().watch_hub().counts().behind, 0);
+}
+
 #[test]
 fn a_slow_watcher_falls_behind_and_catches_up() {
     let mut node = Node::new();
@@ -389,7 +459,10 @@ fn run_random(seed: u64) {
                 }
             }
             5 if streams.len() < 4 => {
-                streams.push((WatchStream::new(node.machine.reader()), BTreeMap::new()));
+                streams.push((
+                    WatchStream::new(node.machine.reader(), WatchMemory::default()),
+                    BTreeMap::new(),
+                ));
             }
             6 => {
                 let view = node.view();
@@ -425,7 +498,7 @@ fn run_random(seed: u64) {
                         continue;
                     }
                     if let Some(history) = stream.history() {
-                        history.run().expect("access in-memory store");
+                        history.run(Permit::default()).expect("access in-memory store");
                     }
                     for _ in 0..rng.below(4) {
                         let Some(update) = poll(stream) else { break };
@@ -467,5 +540,6 @@ fn check(
             let returned = returned.remove(&watcher).expect("watcher exists");
             assert!(returned.through < reference.view().compact_revision());
         }
+        WatchUpdate::TooLarge { .. } => panic!("the memory is unlimited"),
     }
 }

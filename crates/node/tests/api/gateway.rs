@@ -120,27 +120,6 @@ async fn large_requests_are_rejected_by_size() {
 }
 
 #[tokio::test]
-async fn the_bytes_of_an_incomplete_request_count_towards_the_limit() {
-    let served = TestServer::with(Options { open_bytes: 50_000, ..Options::default() }).await;
-    let half = format!(r#"{{"key":"YQ==","value":"{}"#, "AAAA".repeat(10_000));
-    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 90000\r\n\r\n";
-    let mut first = TcpStream::connect(served.address).await.expect("connect to node");
-    first.write_all(format!("{head}{half}").as_bytes()).await.expect("write to socket");
-    let open = format!("\nbalsa_open_request_bytes {}\n", half.len());
-    until("the partial request has arrived", async || served.metrics_text().await.contains(&open))
-        .await;
-    let (status, response) = post(&served, "/v3/kv/put", "", &format!("{half}\"}}")).await;
-    let expected = json!({ "code": 2, "message": "etcdserver: too many requests" });
-    assert_eq!((status, response), (500, expected));
-    let (status, _) = post(&served, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
-    assert_eq!(status, 200, "small requests are admitted");
-    drop(first);
-    let none = "\nbalsa_open_request_bytes 0\n";
-    until("the partial request is released", async || served.metrics_text().await.contains(none))
-        .await;
-}
-
-#[tokio::test]
 async fn slow_requests_end() {
     let sending_timeout = Duration::from_millis(50);
     let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;

@@ -10,7 +10,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Streaming};
 
-use super::support::{TIMEOUT, TestServer, assert_line, put, until};
+use super::support::{TIMEOUT, TestServer, assert_line, until};
 
 type Renewals =
     (mpsc::Sender<wire::LeaseKeepAliveRequest>, Streaming<wire::LeaseKeepAliveResponse>);
@@ -99,16 +99,6 @@ async fn open_streams_end_with_an_error_when_the_server_stops() {
     let status = responses.message().await.expect_err("the server stops");
     let expected = (Code::Unavailable, "etcdserver: server stopped");
     assert_eq!((status.code(), status.message()), expected);
-}
-
-#[tokio::test]
-async fn open_streams_do_not_count_as_requests() {
-    let served = TestServer::with(Options { open_requests: 1, ..Options::default() }).await;
-    let channel = served.channel().await;
-    let streams = [open(channel.clone()).await, open(channel.clone()).await];
-    served.kv().await.put(put("a", "1")).await.expect("put is admitted");
-    grant(channel, 1, 50).await;
-    drop(streams);
 }
 
 #[tokio::test]

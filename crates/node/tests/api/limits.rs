@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use balsa::api::Options;
 use proto::etcdserverpb as wire;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::Code;
@@ -137,37 +136,15 @@ async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
     let text = served.metrics_text().await;
     assert_line(&text, "balsa_open_requests 0");
-    assert_line(&text, "balsa_open_request_bytes 0");
-}
-
-#[tokio::test]
-async fn calls_beyond_the_limit_are_rejected_before_their_body_arrives() {
-    let served =
-        TestServer::without_leader_and(Options { open_requests: 1, ..Options::default() }).await;
-    let mut kv = served.kv().await;
-    let waits = tokio::spawn(async move { kv.put(put("a", "1")).await });
-    let one_open = "\nbalsa_open_requests 1\n";
-    until("the call is open", async || served.metrics_text().await.contains(one_open)).await;
-    // The client never sends the body; the node rejects the call without it.
-    let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Range", "", 8, "")).await;
-    assert!(head.contains("\r\nGrpc-Status: 2\r\n"), "{head}");
-    assert!(head.contains("etcdserver:%20too%20many%20requests"), "{head}");
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
-    maintenance
-        .status(wire::StatusRequest {})
-        .await
-        .expect("the limit does not apply to maintenance");
-    waits.await.expect("join task").expect_err("there is no leader");
-    let text = served.metrics_text().await;
-    assert_line(&text, "balsa_open_requests 0");
-    assert_line(&text, "balsa_requests_refused_total 1");
+    assert_line(&text, "balsa_memory_used_bytes{pool=\"requests\"} 0");
 }
 
 #[tokio::test]
 async fn a_silent_connection_is_closed() {
     let options = Options { head_timeout: Duration::from_millis(50), ..Options::default() };
     let served = TestServer::with(options).await;
-    for sent in ["", "GET /health HTTP/1.1\r\nhost: "] {
+    let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0";
+    for sent in ["", "GET /health HTTP/1.1\r\nhost: ", &preface[..10], &preface[..24], preface] {
         let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
         stream.write_all(sent.as_bytes()).await.expect("write to socket");
         let mut rest = Vec::new();

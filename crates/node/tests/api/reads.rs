@@ -33,7 +33,8 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
             }
         }));
     }
-    let all_open = format!("\nbalsa_open_requests {WAITING_READS}\n");
+    // Streams do not count.
+    let all_open = format!("\nbalsa_open_requests {}\n", WAITING_READS / 2);
     until("all reads are waiting", async || served.metrics_text().await.contains(&all_open)).await;
     let stale = wire::RangeRequest { serializable: true, ..all() };
     served.kv().await.range(stale).await.expect("serializable read without a leader");

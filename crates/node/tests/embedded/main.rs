@@ -3,10 +3,12 @@
 mod cluster;
 mod leaks;
 mod leases;
+mod locks;
 mod members;
 mod replicated;
 mod single;
 mod space;
+mod stalls;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,22 +1,14 @@
-//! Tests of what careless clients cost a node: idle connections, unread responses, and canceled
-//! calls.
+//! Tests of what careless clients cost a node: idle connections and canceled calls.
 
 use std::fs;
-use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
 use bench::client::Connection;
-use http::Request;
-use prost::Message as _;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use testkit::Random;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tonic::Status;
-use tonic::body::Body;
-use tonic::transport::{Channel, Endpoint};
-use tower_service::Service;
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, memory, run_alone};
 
@@ -25,14 +17,6 @@ const IDLE_CONNECTIONS: usize = 10_000;
 const AT_ONCE: usize = 200;
 /// The memory that one idle connection may use in the node, in bytes.
 const MAX_IDLE_BYTES: u64 = 64 << 10;
-
-/// The size of a large response: the number of keys, and the bytes of each value.
-const KEYS: usize = 200;
-const VALUE_BYTES: usize = 32 << 10;
-/// How many times the large response is requested: 3 GB in total.
-const UNREAD_RESPONSES: usize = 500;
-/// The memory that all unread responses may use in the node, in bytes.
-const MAX_UNREAD_BYTES: u64 = 384 << 20;
 
 /// The number of canceled calls, the bytes that half of them write, and the longest timeout of
 /// a call.
@@ -83,55 +67,6 @@ async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
     cluster.verify(&record).await;
 }
 
-/// A client sends many requests and never reads the responses. The node must eventually reject its
-/// requests, and keep serving other clients.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_reads_its_responses_is_rejected() {
-    let _alone = run_alone();
-    let mut cluster = TestCluster::start(3, &[]).await;
-    let leader = cluster.wait_leader().await;
-    let (pid, endpoint) = (cluster.pids()[leader], cluster.endpoints()[leader].clone());
-    let mut other_client = Connection::new(&endpoint);
-    for number in 0..KEYS {
-        let key = format!("large/{number:04}").into();
-        let put = PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..Default::default() };
-        other_client.put(put, CALL_TIMEOUT).await.expect("put");
-    }
-    let all =
-        RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
-    let load = Load::start("read", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
-    let before = memory(pid);
-
-    let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL");
-    let unread = url.connect().await.expect("connect to node");
-    let mut requests = JoinSet::new();
-    for _ in 0..UNREAD_RESPONSES {
-        requests.spawn(request_without_reading(unread.clone(), all.clone()));
-    }
-    let responses = requests.join_all().await;
-    let rejected = responses.iter().filter(|response| is_rejected(response)).count();
-    let grown = memory(pid).saturating_sub(before);
-    println!("{rejected} of {UNREAD_RESPONSES} rejected, {grown} bytes grown");
-    assert!(
-        rejected > 0 && rejected < UNREAD_RESPONSES,
-        "{rejected} of {UNREAD_RESPONSES} are rejected"
-    );
-    assert!(grown <= MAX_UNREAD_BYTES, "memory grew by {grown} bytes");
-
-    let read = other_client.range(all, CALL_TIMEOUT).await.expect("read from another client");
-    assert_eq!(read.kvs.len(), KEYS);
-    load.wait_for_more_writes(1_000).await;
-    assert_eq!(load.failed(), 0, "writes failed");
-    drop((responses, unread));
-    until("all responses are freed", async || {
-        cluster.metric(leader, "balsa_unread_answer_bytes").await == 0.0
-    })
-    .await;
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-}
-
 /// A node must free the memory of canceled calls, with and without a quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_calls_free_their_memory() {
@@ -172,28 +107,6 @@ async fn connect_idle(endpoint: String) -> TcpStream {
     let mut response = [0; 9];
     stream.read_exact(&mut response).await.expect("read HTTP/2 settings");
     stream
-}
-
-/// Sends a request without reading the response, which stays open until dropped.
-async fn request_without_reading(
-    mut channel: Channel,
-    request: RangeRequest,
-) -> http::Response<Body> {
-    let message = request.encode_to_vec();
-    let length = u32::try_from(message.len()).expect("length fits in u32").to_be_bytes();
-    let body = [&[0], &length[..], &message].concat();
-    let request = Request::post("/etcdserverpb.KV/Range")
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(Body::new(axum::body::Body::from(body)))
-        .expect("build request");
-    poll_fn(|context| channel.poll_ready(context)).await.expect("connection stays open");
-    channel.call(request).await.expect("call succeeds")
-}
-
-fn is_rejected(response: &http::Response<Body>) -> bool {
-    let status = Status::from_header_map(response.headers());
-    status.is_some_and(|status| status.message() == "etcdserver: too many requests")
 }
 
 /// Sends puts and reads, and cancels each after a short time.

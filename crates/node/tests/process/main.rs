@@ -30,6 +30,7 @@ mod crashes;
 mod discovery;
 mod durability;
 mod failover;
+mod isolation;
 mod leases;
 mod linearizable;
 mod logs;
@@ -86,6 +87,8 @@ mod idle;
 mod invalid_input;
 #[cfg(feature = "rocksdb")]
 mod many_watches;
+#[cfg(feature = "rocksdb")]
+mod neighbours;
 #[cfg(feature = "rocksdb")]
 mod networks;
 #[cfg(feature = "rocksdb")]

@@ -1,13 +1,13 @@
-//! Tests with more clients than the nodes can serve. The nodes must reject the excess requests and
-//! serve the others as fast as before.
+//! Tests with more clients than the nodes can serve at once. The nodes must delay the excess requests,
+//! and serve as many per second as before.
 //!
 //! In production the clients would run on other machines, so their threads have a low priority and
 //! leave the CPU to the nodes. All phases write the same keys, whatever the number of clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
 use bench::client::Connection;
 use bytes::Bytes;
@@ -31,20 +31,8 @@ const VALUE_BYTES: usize = 32 << 10;
 /// How long the normal throughput is measured, before and after the overload.
 const NORMAL_LASTS: Duration = Duration::from_secs(8);
 
-/// The error for excess requests, as in etcd.
-const REJECTION: &str = "etcdserver: too many requests";
-
 /// The error of a client after the timeout [`CALL_TIMEOUT`].
 const CLIENT_TIMED_OUT: &str = "no response within";
-
-/// A client's backoff after a rejection.
-const REJECTION_BACKOFF: Duration = Duration::from_millis(500);
-
-/// The number of probe clients, which measure the latency of rejections.
-const PROBES: usize = 64;
-
-/// A probe client's backoff after a rejection.
-const PROBE_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The bandwidth of slow peer links, in bytes per second: low enough to leave the CPU partly idle.
 const SLOW_LINK_BANDWIDTH: u64 = 12 << 20;
@@ -54,12 +42,6 @@ const MIN_THROUGHPUT: f64 = 0.8;
 /// The same when the clients compete with the nodes for CPU. Their share depends on the machine, so
 /// the limit is low; a node that collapses would still be far below it.
 const MIN_THROUGHPUT_BUSY: f64 = 0.25;
-
-/// The test needs at least this many rejections.
-const MIN_REJECTIONS: usize = 20;
-
-/// The limit for the p99 latency of rejections.
-const REJECTED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A node's memory limit, in bytes.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
@@ -72,10 +54,7 @@ const ATTEMPTS: usize = 3;
 #[derive(Default)]
 struct Outcome {
     done: u64,
-    /// The latency of each rejection.
-    rejected: Vec<Duration>,
-    /// The errors that are not rejections.
-    other_errors: Vec<String>,
+    errors: Vec<String>,
 }
 
 /// What limits the throughput of the nodes.
@@ -87,28 +66,25 @@ enum Bottleneck {
     Cpu,
 }
 
-/// With slow links, the nodes must reject excess requests immediately.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_slow_links_excess_requests_are_rejected_at_once() {
-    overload(Bottleneck::Links, Duration::from_secs(20)).await;
+async fn with_slow_links_excess_requests_are_delayed() {
+    overload(Bottleneck::Links, Duration::from_secs(12)).await;
 }
 
-/// With a saturated CPU, the nodes must reject excess requests and still serve the others. Latency
-/// is not checked, because the clients wait for the CPU too.
+/// Requests may time out here, because the clients wait for the CPU too.
 #[tokio::test(flavor = "multi_thread")]
-async fn with_a_saturated_cpu_excess_requests_are_rejected() {
-    overload(Bottleneck::Cpu, Duration::from_secs(20)).await;
+async fn with_a_saturated_cpu_excess_requests_are_delayed() {
+    overload(Bottleneck::Cpu, Duration::from_secs(12)).await;
 }
 
 /// Like the first test, but long enough to detect slow memory growth.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes; run by `make test-long`"]
-async fn excess_requests_are_rejected_at_once_for_two_minutes() {
+async fn excess_requests_are_delayed_for_two_minutes() {
     overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }
 
-/// Overloads a cluster. The leader must not change, throughput must hold, memory must stay bounded,
-/// and rejections must be fast.
+/// Overloads a cluster. The leader must not change, throughput must hold, and memory must stay bounded.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
     let _alone = run_alone();
     let mut failures = Vec::new();
@@ -124,12 +100,9 @@ async fn overload(bottleneck: Bottleneck, duration: Duration) {
 
 /// One attempt. Asserts the conditions that do not depend on the machine's speed.
 ///
-/// Rejection latency is measured by probe clients on a dedicated thread. The other clients share
-/// threads and wait for each other, so their latencies say nothing about the nodes.
-///
 /// # Errors
 ///
-/// If the throughput was too low, or there were too few rejections, or they were slow.
+/// If the throughput was too low, or requests failed.
 async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(), String> {
     let mut cluster = TestCluster::start(3, &[]).await;
     let network = match bottleneck {
@@ -153,9 +126,7 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     // The first measurement only warms up the nodes.
     normal_throughput().await;
     let before = normal_throughput().await;
-    let probes = ProbeClients::begin(&endpoint);
     let mut all = write(&endpoint, OVERLOAD_CLIENTS, duration).await;
-    let mut by_probes = probes.end();
     let during = all.done as f64 / duration.as_secs_f64();
     let after = normal_throughput().await;
     let best = match bottleneck {
@@ -168,70 +139,23 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     let memory: Vec<u64> = cluster.pids().into_iter().map(peak_memory).collect();
     println!(
         "{before:.0} and {after:.0} writes a second before and after, {during:.0} in the overload; \
-         rejected: {} as seen by the probes {:?}, {} as seen by the other clients {:?}; \
          at most {memory:?} bytes; errors {:?}",
-        by_probes.rejected.len(),
-        quantiles(&mut by_probes.rejected),
-        all.rejected.len(),
-        quantiles(&mut all.rejected),
-        all.other_errors,
+        all.errors,
     );
     for node in 0..cluster.size() {
         let status = cluster.status(node).await.expect("get status");
         assert_eq!(status.raft_term, term, "there was an election");
     }
     assert!(memory.iter().all(|bytes| *bytes <= MAX_MEMORY_BYTES), "memory in bytes: {memory:?}");
-    let (rejected, min_part) = match bottleneck {
-        Bottleneck::Links => (by_probes.rejected.len(), MIN_THROUGHPUT),
-        Bottleneck::Cpu => (by_probes.rejected.len() + all.rejected.len(), MIN_THROUGHPUT_BUSY),
-    };
-    if rejected < MIN_REJECTIONS {
-        return Err("too few requests were rejected, so there was no overload".to_owned());
-    }
+    let min_part =
+        if bottleneck == Bottleneck::Links { MIN_THROUGHPUT } else { MIN_THROUGHPUT_BUSY };
     if during < min_part * best {
         return Err(format!("{during:.0} writes a second in the overload, {best:.0} normally"));
     }
     if bottleneck == Bottleneck::Cpu {
-        all.other_errors.retain(|error| !error.contains(CLIENT_TIMED_OUT));
+        all.errors.retain(|error| !error.contains(CLIENT_TIMED_OUT));
     }
-    if !all.other_errors.is_empty() {
-        return Err(format!("not served, and not rejected either: {:?}", all.other_errors));
-    }
-    let [.., nearly_all] = quantiles(&mut by_probes.rejected);
-    if bottleneck == Bottleneck::Links && nearly_all > REJECTED_WITHIN {
-        return Err(format!("rejections take {nearly_all:?}"));
-    }
-    Ok(())
-}
-
-/// Returns p50, p90 and p99.
-fn quantiles(times: &mut [Duration]) -> [Duration; 3] {
-    times.sort_unstable();
-    [50, 90, 99].map(|part| times.get(times.len() * part / 100).copied().unwrap_or_default())
-}
-
-/// Clients on a dedicated thread that measure the latency of rejections.
-struct ProbeClients {
-    must_stop: Arc<AtomicBool>,
-    thread: JoinHandle<Outcome>,
-}
-
-impl ProbeClients {
-    fn begin(endpoint: &str) -> ProbeClients {
-        let (endpoint, must_stop) = (endpoint.to_owned(), Arc::new(AtomicBool::new(false)));
-        let stopped = Arc::clone(&must_stop);
-        let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let writing = write_until(stopped, &endpoint, "probe", PROBES, PROBE_BACKOFF);
-            runtime.expect("build runtime").block_on(writing)
-        });
-        ProbeClients { must_stop, thread }
-    }
-
-    fn end(self) -> Outcome {
-        self.must_stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("task panicked")
-    }
+    if all.errors.is_empty() { Ok(()) } else { Err(format!("not served: {:?}", all.errors)) }
 }
 
 /// Runs writing clients for `duration`.
@@ -247,7 +171,7 @@ async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
         let writing = runtime.spawn(async move {
             let must_stop = Arc::new(AtomicBool::new(false));
             let stopped = Arc::clone(&must_stop);
-            let writing = write_until(stopped, &endpoint, "overload", clients, REJECTION_BACKOFF);
+            let writing = write_until(stopped, &endpoint, clients);
             let stop = async {
                 tokio::time::sleep(duration).await;
                 must_stop.store(true, Ordering::Relaxed);
@@ -263,29 +187,23 @@ async fn write(endpoint: &str, clients: usize, duration: Duration) -> Outcome {
 }
 
 /// Runs writing clients until `must_stop` is set.
-async fn write_until(
-    must_stop: Arc<AtomicBool>,
-    endpoint: &str,
-    name: &'static str,
-    clients: usize,
-    after_rejection: Duration,
-) -> Outcome {
+async fn write_until(must_stop: Arc<AtomicBool>, endpoint: &str, clients: usize) -> Outcome {
     let mut running = JoinSet::new();
     for client in 0..clients {
         let connection = Connection::new(endpoint);
         // Each client writes its share of the keys.
-        let keys = (client..KEYS).step_by(clients).map(|key| Bytes::from(format!("{name}/{key}")));
+        let keys =
+            (client..KEYS).step_by(clients).map(|key| Bytes::from(format!("overload/{key}")));
         let must_stop = Arc::clone(&must_stop);
-        running.spawn(write_one(keys.collect(), connection, must_stop, after_rejection));
+        running.spawn(write_one(keys.collect(), connection, must_stop));
     }
     let mut all = Outcome::default();
     for one in running.join_all().await {
         all.done += one.done;
-        all.rejected.extend(one.rejected);
-        all.other_errors.extend(one.other_errors);
+        all.errors.extend(one.errors);
     }
-    all.other_errors.sort_unstable();
-    all.other_errors.dedup();
+    all.errors.sort_unstable();
+    all.errors.dedup();
     all
 }
 
@@ -294,7 +212,6 @@ async fn write_one(
     keys: Vec<Bytes>,
     mut connection: Connection,
     must_stop: Arc<AtomicBool>,
-    after_rejection: Duration,
 ) -> Outcome {
     let mut outcome = Outcome::default();
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
@@ -303,16 +220,10 @@ async fn write_one(
             break;
         }
         let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
-        let began = Instant::now();
         match connection.put(put, CALL_TIMEOUT).await {
-            Ok(_) => outcome.done += 1,
-            Err(status) if status.message() == REJECTION => {
-                outcome.rejected.push(began.elapsed());
-                tokio::time::sleep(after_rejection).await;
-            }
-            Err(status) => {
-                outcome.other_errors.push(format!("{}: {}", status.code(), status.message()))
-            }
+            // Those that are still waiting at the end do not count.
+            Ok(_) => outcome.done += u64::from(!must_stop.load(Ordering::Relaxed)),
+            Err(status) => outcome.errors.push(format!("{}: {}", status.code(), status.message())),
         }
     }
     outcome

@@ -78,9 +78,8 @@ impl Raft {
     /// Uncommitted entries are no reason to drop an append: the new entries may be needed to commit
     /// them.
     fn state_is_behind(&self) -> bool {
-        let limits = &self.config.limits;
-        let limit = limits.cached_bytes.saturating_add(limits.pending_bytes);
-        self.log.cache().bytes() > limit && self.has_committed_waiting()
+        self.log.cache().bytes() > self.config.limits.unapplied_bytes()
+            && self.has_committed_waiting()
     }
 
     /// Whether the log matches the leader's at `prev`. Committed entries match every leader's log

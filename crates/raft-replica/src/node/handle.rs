@@ -13,15 +13,15 @@ use raft_storage::StorageError;
 use tokio::runtime::Handle;
 
 use crate::membership::ChangePolicy;
-use crate::replica::{CallError, ReplicaHandle};
+use crate::replica::{CallError, Guard, ReplicaHandle};
 
 /// The maximum backoff before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Sends writes, reads and membership changes to a running node.
 ///
-/// A request that was certainly not executed, because there was no leader, is retried until its
-/// timeout. A request that may have been executed is never retried (docs/rules.md, rule 11).
+/// A request that was certainly not executed, because there was no leader or a queue was full, is
+/// retried until its timeout. A request that may have been executed is never retried (docs/rules.md, rule 11).
 pub struct NodeHandle<R> {
     /// The replica, for requests without retries.
     pub replica: ReplicaHandle<R>,
@@ -63,12 +63,16 @@ impl<R: Send + 'static> NodeHandle<R> {
     /// # Errors
     ///
     /// See [`CallError`].
-    pub async fn write(&self, format: u8, payload: Bytes) -> Result<R, CallError> {
+    pub async fn write(
+        &self,
+        format: u8,
+        payload: Bytes,
+        guard: Option<Guard>,
+    ) -> Result<R, CallError> {
         let attempt = |timeout| {
-            let (replica, payload) = (self.replica.clone(), payload.clone());
-            async move { replica.write(format, payload, timeout).await }
+            self.replica.write_with_guard(format, payload.clone(), timeout, guard.clone())
         };
-        Ok(self.retry_without_leader(attempt).await?.1)
+        Ok(self.retry(attempt).await?.1)
     }
 
     /// Waits until the local state includes every write that any node acknowledged before this call
@@ -78,18 +82,12 @@ impl<R: Send + 'static> NodeHandle<R> {
     ///
     /// See [`CallError`].
     pub async fn read_index(&self) -> Result<(), CallError> {
-        let attempt = |timeout| {
-            let replica = self.replica.clone();
-            async move { replica.read_index(timeout).await }
-        };
-        self.retry_without_leader(attempt).await.map(drop)
+        let attempt = |timeout| self.replica.read_index(timeout);
+        self.retry(attempt).await.map(drop)
     }
 
-    /// Retries a request while there is no leader, until its timeout.
-    async fn retry_without_leader<T, F>(
-        &self,
-        attempt: impl Fn(Duration) -> F,
-    ) -> Result<T, CallError>
+    /// Retries a request while there is no leader or a queue is full, until its timeout.
+    async fn retry<T, F>(&self, attempt: impl Fn(Duration) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, CallError>>,
     {
@@ -97,7 +95,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let mut left = self.timeout;
         loop {
             match attempt(left).await {
-                Err(error) if lacks_leader(error) => {
+                Err(error) if lacks_leader(error) || is_overload(error) => {
                     self.wait_for_leader_change().await;
                     left = self.timeout.saturating_sub(began.elapsed());
                     if left < RETRY_BACKOFF {
@@ -136,4 +134,10 @@ pub fn lacks_leader(error: CallError) -> bool {
                 Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
             )
     )
+}
+
+/// Whether a request was certainly not executed because a queue was full, here or on the leader.
+fn is_overload(error: CallError) -> bool {
+    let overloaded = RequestError::NotDone(NotDone::Rejected(Rejection::Overloaded));
+    matches!(error, CallError::TooMany(_)) || error == CallError::Request(overloaded)
 }

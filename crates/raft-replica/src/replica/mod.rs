@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Change, Index, NodeId, Position, Status, StopReason};
 use raft_driver::recovery::Stores;
-use raft_driver::request::{Done, RequestBody, RequestError, TooManyRequests, Unknown};
+use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown};
 use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
 use raft_net::{Transport, TransportEvent};
 use raft_storage::StateMachine;
@@ -43,6 +43,10 @@ use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 /// Handles a transport event synchronously. It may call `send` on the same transport, so the caller
 /// must not hold a lock that `send` needs.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
+
+/// A value that the replica keeps until it has completed a request, even if the caller has given up.
+/// With a permit in it, a caller's limit also covers the requests that it has cancelled.
+pub type Guard = Arc<dyn Send + Sync>;
 
 /// A running replica. Dropping it stops it; [`Replica::stop`] also waits until it has ended.
 pub struct Replica<R> {
@@ -209,7 +213,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<(Position, R), CallError> {
-        match self.call(RequestBody::Write { format, payload }, timeout).await? {
+        self.write_with_guard(format, payload, timeout, None).await
+    }
+
+    pub(crate) async fn write_with_guard(
+        &self,
+        format: u8,
+        payload: Bytes,
+        timeout: Duration,
+        guard: Option<Guard>,
+    ) -> Result<(Position, R), CallError> {
+        match self.call_with_guard(RequestBody::Write { format, payload }, timeout, guard).await? {
             Done::Written { position, reply } => Ok((position, reply)),
             _ => unreachable!("the response to a write is `Written`"),
         }
@@ -225,6 +239,39 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         match self.call(RequestBody::Read, timeout).await? {
             Done::Readable(index) => Ok(index),
             _ => unreachable!("the response to a read is `Readable`"),
+        }
+    }
+
+    /// Like [`ReplicaHandle::read_index`], but does not wait for the state machine. Returns the
+    /// committed entries after `after` that it has not applied instead. This is never rejected for
+    /// the number of pending calls.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
+    pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
+        match self.call(RequestBody::ReadLog { after }, timeout).await? {
+            Done::Log(tail) => Ok(tail),
+            _ => unreachable!("the response to a read of the log is `Log`"),
+        }
+    }
+
+    /// Replicates one or more small commands, and returns the last one's position as soon as it is
+    /// committed. This works only on the leader, but also while ordinary writes are rejected for
+    /// overload, and while the state machine is stalled.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`]. Some of the commands may be committed in spite of any error.
+    pub async fn commit(
+        &self,
+        format: u8,
+        payloads: Vec<Bytes>,
+        timeout: Duration,
+    ) -> Result<Position, CallError> {
+        match self.call(RequestBody::Commit { format, payloads }, timeout).await? {
+            Done::Committed(position) => Ok(position),
+            _ => unreachable!("the response to a commit is `Committed`"),
         }
     }
 
@@ -294,9 +341,22 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.shared.deliver(event);
     }
 
-    async fn call(&self, body: RequestBody, timeout: Duration) -> Result<Done<R>, CallError> {
+    fn call(
+        &self,
+        body: RequestBody,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Done<R>, CallError>> {
+        self.call_with_guard(body, timeout, None)
+    }
+
+    async fn call_with_guard(
+        &self,
+        body: RequestBody,
+        timeout: Duration,
+        guard: Option<Guard>,
+    ) -> Result<Done<R>, CallError> {
         let (caller, response) = oneshot::channel();
-        let is_alone = self.shared.submit(body, timeout, caller)?;
+        let is_alone = self.shared.submit(body, timeout, (caller, guard))?;
         if !is_alone {
             // Batch requests that arrive together into one run of the Raft worker: one log write,
             // one frame to each peer, one ReadIndex round.

@@ -33,9 +33,9 @@ use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use raft_net::{Transport, TransportEvent};
 use tokio::sync::{oneshot, watch};
 
-use super::CallError;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
+use super::{CallError, Guard};
 
 /// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
 /// work.
@@ -48,7 +48,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
 /// Sends the response to the caller of a request.
-type Caller<R> = oneshot::Sender<Result<Done<R>, RequestError>>;
+type Caller<R> = (oneshot::Sender<Result<Done<R>, RequestError>>, Option<Guard>);
 
 /// Which workers share a thread.
 ///
@@ -442,7 +442,7 @@ impl<R> Shared<R> {
             let completed: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
             drop(calls);
             observer::trace_responses(completed.len());
-            for (caller, result) in completed {
+            for ((caller, _guard), result) in completed {
                 // The caller may be gone.
                 let _ = caller.send(result);
             }

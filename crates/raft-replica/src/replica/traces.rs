@@ -191,8 +191,8 @@ impl Tracer {
             let Some((trace, start)) = self.calls.remove(&response.call) else { continue };
             lock(&trace.times).1 = Some(now);
             let name = match response.result {
-                Ok(Done::Written { .. }) => continue,
-                Ok(Done::Readable(_)) => "read index",
+                Ok(Done::Written { .. } | Done::Committed(_)) => continue,
+                Ok(Done::Readable(_) | Done::Log(_)) => "read index",
                 Ok(Done::Changed(_) | Done::Transferred(_)) => "change",
                 Err(_) => "failed",
             };

@@ -221,7 +221,7 @@ impl<S: Replicated> ReplicatedNode<S> {
                 self.max_command_bytes
             )));
         }
-        Ok(self.running.handle.write(FORMAT, encoded.into()).await?)
+        Ok(self.running.handle.write(FORMAT, encoded.into(), None).await?)
     }
 
     /// Reads the state linearizably: it includes every write that any node has acknowledged.

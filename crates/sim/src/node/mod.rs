@@ -101,10 +101,11 @@ pub struct Process {
 enum Call {
     Write(OpId),
     Read(OpId, RangeRequest),
-    /// The ReadIndex that confirms a lease renewal.
+    /// The read of the log that confirms a lease renewal.
     Renew(OpId, i64, LeaseCall),
-    /// The command that renews a lease with a long TTL. Other leases are renewed without the log.
-    RenewByLog(OpId, Lease, LeaseCall),
+    /// The command that renews a lease with a long TTL, and when it was proposed. Other leases are
+    /// renewed without the log.
+    RenewByLog(OpId, Lease, LeaseCall, Time),
     Admin {
         request: AdminRequest,
         request_term: Term,
@@ -178,17 +179,23 @@ impl Process {
             }
             Request::RenewLease(lease) => {
                 let rejected = Outcome::Lease(LeaseOutcome::NotRenewed);
-                let Some(call) = LeaseKeeper::begin(now, self.leading_term()) else {
+                let Some(call) = self.leases.arrive(now, self.leading_term(), [*lease]) else {
                     self.immediate_outcomes.push((op, rejected));
                     return;
                 };
                 #[cfg(feature = "planted-bugs")]
                 if raft_core::is_planted(kv_statemachine::Bug::RenewsUnconfirmed.name()) {
+                    let (known, mut call) = (call.known, call);
+                    self.leases.read_log(&self.view(), &mut call, known, &[]);
                     let outcome = self.renew(now, op, *lease, call);
                     self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
                     return;
                 }
-                (Call::Renew(op, *lease, call), RequestBody::Read, rejected)
+                (
+                    Call::Renew(op, *lease, call),
+                    RequestBody::ReadLog { after: call.known },
+                    rejected,
+                )
             }
         };
         if !self.call(call, body, deadline) {
@@ -222,7 +229,7 @@ impl Process {
         (status.role == RoleName::Leader).then_some(status.hard_state.term)
     }
 
-    /// Renews a lease after its ReadIndex. Returns `None` if the renewal must go through the log.
+    /// Renews a lease after the log was read. Returns `None` if the renewal must go through the log.
     fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
         let (view, term) = (self.view(), self.leading_term());
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {
@@ -234,9 +241,9 @@ impl Process {
                     &self.caller,
                     &Operation::RenewLease { lease: id, granted_at },
                 );
-                let body = RequestBody::Write { format: codec::FORMAT, payload };
+                let body = RequestBody::Commit { format: codec::FORMAT, payloads: vec![payload] };
                 let deadline = now.after(self.lease_timeout);
-                if self.call(Call::RenewByLog(op, lease, call), body, deadline) {
+                if self.call(Call::RenewByLog(op, lease, call, now), body, deadline) {
                     return None;
                 }
                 LeaseOutcome::NotRenewed
@@ -319,21 +326,22 @@ impl Process {
                     let outcome = result.map_or(Outcome::NotRead, |_| self.read(&range));
                     output.outcomes.push((op, outcome));
                 }
-                Some(Call::Renew(op, lease, call)) => {
-                    let outcome = match result {
-                        Ok(_) => self.renew(now, op, lease, call),
-                        Err(_) => Some(Outcome::Lease(LeaseOutcome::NotRenewed)),
-                    };
-                    output.outcomes.extend(outcome.map(|outcome| (op, outcome)));
+                Some(Call::Renew(op, lease, mut call)) => {
+                    if let Ok(Done::Log(tail)) = result {
+                        self.leases.read_log(
+                            &self.view(),
+                            &mut call,
+                            tail.read_index,
+                            &tail.entries,
+                        );
+                    }
+                    output.outcomes.extend(self.renew(now, op, lease, call).map(|it| (op, it)));
                 }
-                Some(Call::RenewByLog(op, lease, call)) => {
-                    let is_done =
-                        matches!(&result, Ok(Done::Written { reply, .. }) if reply.outcome.is_ok());
-                    let outcome = match is_done && self.leases.is_in_time(now, call) {
-                        true => renewed(&lease),
-                        false => LeaseOutcome::NotRenewed,
-                    };
-                    output.outcomes.push((op, Outcome::Lease(outcome)));
+                Some(Call::RenewByLog(op, lease, call, proposed_at)) => {
+                    if matches!(result, Ok(Done::Committed(at)) if at.term == call.term) {
+                        self.leases.logged(call.term, &lease, proposed_at);
+                    }
+                    output.outcomes.extend(self.renew(now, op, lease.id, call).map(|it| (op, it)));
                 }
                 Some(Call::Admin { request, request_term }) => {
                     output.admin.push(AdminResponse { request, request_term, result });
@@ -438,7 +446,7 @@ fn renewed(lease: &Lease) -> LeaseOutcome {
 fn write_outcome(result: Result<Done<Reply>, RequestError>) -> Outcome {
     match result {
         Ok(Done::Written { position, reply }) => Outcome::Written(position, reply.outcome),
-        Ok(Done::Readable(_) | Done::Changed(_) | Done::Transferred(_)) => Outcome::Unknown,
+        Ok(_) => Outcome::Unknown,
         Err(RequestError::NotDone(_)) => Outcome::NotWritten,
         Err(RequestError::Unknown(_)) => Outcome::Unknown,
     }

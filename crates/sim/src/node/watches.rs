@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Wake;
 
-use kv_statemachine::watch::{WatchCounts, WatchStream};
+use kv_statemachine::watch::{WatchCounts, WatchMemory, WatchStream};
 use kv_statemachine::{KvReader, KvView};
 use raft_storage::StorageError;
 
@@ -55,7 +55,7 @@ impl WatchThread {
 
     /// Creates a watch stream without watchers.
     pub fn stream(&self) -> WatchStream {
-        WatchStream::new(self.reader.clone())
+        WatchStream::new(self.reader.clone(), WatchMemory::default())
     }
 
     /// Whether there may be changes that have not been distributed.

@@ -138,6 +138,7 @@ impl World {
         self.record_lease_response(since, &outcome)?;
         self.count_outcome(node, &request, &outcome);
         self.record_final_response(client, node, &outcome);
+        self.record_steady_response(client, &outcome)?;
         if matches!(outcome, Outcome::NotWritten | Outcome::NotRead) {
             self.schedule_retry(client, &request);
         }

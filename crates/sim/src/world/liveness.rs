@@ -4,7 +4,8 @@
 //!   chaos ends ─▶ (members catch up while clients write) ─▶ a leader, no joint membership, no
 //!                request in flight ─▶ a write at each member
 //!              ─▶ all entries are applied everywhere ─▶ a read of all keys at each member
-//!              ─▶ maintenance ─▶ all watches have returned all events ─▶ the end
+//!              ─▶ maintenance ─▶ all watches have returned all events ─▶ (a lease is renewed
+//!                while apply is stalled; see `slow_apply`) ─▶ the end
 //! ```
 //!
 //! This applies to the healed nodes that can reach their leader; see [`healing`](super::healing).
@@ -83,6 +84,11 @@ impl World {
     /// run.
     pub(super) fn check_recovery(&mut self) -> Result<(), Failure> {
         let Phase::Recovering { since, until } = self.phase else { return Ok(()) };
+        if self.renew_during_stall()? {
+            self.phase = Phase::Recovering { since, until: Time(until.0 + CHECK_US) };
+            self.queue.push(Time(self.now.0 + CHECK_US), WorldEvent::CheckRecovery);
+            return Ok(());
+        }
         let leader = self.healed_leader().map(|status| (status.id, status.membership.clone()));
         if let Some((leader, membership)) = leader {
             self.leave_joint(leader, &membership);
@@ -101,11 +107,12 @@ impl World {
             && self.is_leader_stable()
             && self.missing_events().is_empty()
         {
-            self.recovered = Some(self.now.since(since));
-            self.phase = Phase::Done;
-            return Ok(());
-        }
-        if self.now > until {
+            self.recovered.get_or_insert(self.now.since(since));
+            self.phase = match self.begin_slow_apply()? {
+                true => Phase::Recovering { since, until: Time(self.now.0 + RECOVERY_US) },
+                false => Phase::Done,
+            };
+        } else if self.now > until {
             let missing = if missing.is_empty() { self.missing_at_end() } else { missing };
             return Err(Failure::Stuck { missing: missing.join("; ") });
         }

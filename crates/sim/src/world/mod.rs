@@ -22,6 +22,7 @@ mod lost_disks;
 mod nodes;
 mod observations;
 mod setup;
+mod slow_apply;
 mod traffic;
 mod users;
 mod watches;
@@ -52,6 +53,7 @@ use leases::LeaseHolder;
 use liveness::RecoveryProgress;
 use nodes::Node;
 use setup::Setup;
+use slow_apply::SlowApply;
 use watches::Watches;
 
 /// The maximum number of events per simulated second. More indicates an endless message storm.
@@ -130,6 +132,7 @@ struct World {
     /// The nodes that stay partitioned from the healed ones, in one or both directions.
     cut_off: BTreeSet<NodeId>,
     recovery: RecoveryProgress,
+    slow_apply: SlowApply,
     /// How long recovery took after the chaos phase.
     recovered: Option<Duration>,
 }
@@ -265,6 +268,7 @@ impl World {
             healed: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             recovery: RecoveryProgress::default(),
+            slow_apply: SlowApply::NotBegun,
             recovered: None,
         }
     }

@@ -50,7 +50,7 @@ pub struct Setup {
     apply_timeout: Duration,
     /// Whether pre-vote is enabled.
     pub pre_vote: bool,
-    limits: Limits,
+    pub limits: Limits,
     driver_limits: DriverLimits,
     /// After the chaos phase, clients continue until all members catch up, and snapshots are slow.
     pub catches_up_under_load: bool,
@@ -180,7 +180,6 @@ fn watch_limits(rng: &mut Rng, is_minimal: bool) -> Option<WatchConfig> {
     let mut up_to = |max| if is_minimal { 1 } else { rng.between(1, max) };
     let limits = WatchConfig {
         live_changes: up_to(20) as usize,
-        live_revision: up_to(20) as u32,
         history_changes: up_to(50) as usize,
         queue_bytes: up_to(4_000) as usize,
     };

@@ -359,7 +359,8 @@ impl World {
             open.is_scheduled = false;
             open.woken.take();
             let waker = Waker::from(Arc::clone(&open.woken));
-            let Poll::Ready(update) = open.stream.poll(&mut Context::from_waker(&waker)) else {
+            let Poll::Ready((update, _)) = open.stream.poll(&mut Context::from_waker(&waker))
+            else {
                 self.read_history_for(number);
                 return Ok(());
             };
@@ -393,6 +394,7 @@ impl World {
             | WatchUpdate::Compacted { watcher, .. } => {
                 vec![*connection.watchers.get(watcher).expect("the update names a watcher")]
             }
+            WatchUpdate::TooLarge { .. } => unreachable!("the memory is unlimited"),
         };
         // With small limits, a watcher may fall behind even if its client reads quickly.
         let is_up_to_date = connection.is_up_to_date && self.setup.watch_limits.is_none();
@@ -419,6 +421,7 @@ impl World {
                         Fact::WatchCompacted { watch, next, compact_revision, is_up_to_date };
                     (fact, Counter::WatchCompacted, 1)
                 }
+                WatchUpdate::TooLarge { .. } => unreachable!("the memory is unlimited"),
             };
             self.counts.add_many(counter, times);
             let text = || format!("watch {watch}: {times} × {}", counter.label());
@@ -460,7 +463,8 @@ impl World {
         let (at, step) = match step {
             step if node.paused_until > self.now => (node.paused_until, step),
             ReadStep::Waiting(reader) => {
-                let batch = reader.read().map_err(|error| cannot_read(id, &error))?;
+                let batch =
+                    reader.read(Default::default()).map_err(|error| cannot_read(id, &error))?;
                 (Time(self.now.0 + self.watches.thread_delay_us()), ReadStep::Done(batch))
             }
             ReadStep::Done(batch) => {

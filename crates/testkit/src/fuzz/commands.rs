@@ -116,7 +116,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
         view.member_attributes(),
         view.membership(),
     );
-    let _ = (view.leases().count(), view.lease_keys(1));
+    let _ = (view.leases().count(), view.lease_keys(1).count());
     let put = Operation::Put(PutRequest::of("a", "again"));
     for operation in [put, Operation::RevokeLease { lease: 1 }] {
         if replica.applied().position.index < Index::LAST {

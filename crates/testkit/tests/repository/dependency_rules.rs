@@ -91,9 +91,15 @@ const RULES: &[Rule] = &[
         others: WITHOUT_BUILD_TOOLS,
     },
     Rule {
+        package: "balsa-budget",
+        features: DEFAULT_FEATURES,
+        ours: &[],
+        others: WITHOUT_SYSTEM_ACCESS,
+    },
+    Rule {
         package: "balsa-kv-statemachine",
         features: DEFAULT_FEATURES,
-        ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
+        ours: &["balsa-budget", "balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
         others: WITHOUT_SYSTEM_ACCESS,
     },
     // The driver and the replica know the trait of the state machine, not the key-value store.
@@ -119,6 +125,7 @@ const RULES: &[Rule] = &[
         package: "balsa-kv-service",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-kv-statemachine",
             "balsa-proto",
             "balsa-raft-core",
@@ -133,6 +140,7 @@ const RULES: &[Rule] = &[
         package: "balsa-etcd-api",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-proto",
@@ -148,6 +156,7 @@ const RULES: &[Rule] = &[
         package: "balsa-node",
         features: NO_DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-proto",
@@ -164,6 +173,7 @@ const RULES: &[Rule] = &[
         package: "balsa-node",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-etcd-api",
             "balsa-kv-service",
             "balsa-kv-statemachine",
@@ -202,6 +212,7 @@ const RULES: &[Rule] = &[
         package: "balsa-examples",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-node",
@@ -218,6 +229,7 @@ const RULES: &[Rule] = &[
         package: "balsa-sim",
         features: &["--all-features"],
         ours: &[
+            "balsa-budget",
             "balsa-kv-statemachine",
             "balsa-proto",
             "balsa-raft-core",

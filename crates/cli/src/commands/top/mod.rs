@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::balsa::monitor::v1::{
-    MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
+    ClientLoad, MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
 };
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::{DefaultTerminal, crossterm};
@@ -308,6 +308,7 @@ fn member_to_json(member: &MemberView) -> Value {
             "quota_bytes": status.quota_bytes,
             "free_disk_bytes": status.free_disk_bytes,
             "per_second": status.recent.as_ref().map(recent_to_json),
+            "clients": status.clients.iter().map(client_to_json).collect::<Vec<_>>(),
             "write_us": status.recent.as_ref().and_then(|recent| quantiles(recent.write_time)),
             "read_us": status.recent.as_ref().and_then(|recent| quantiles(recent.read_time)),
             "sync_us": status.recent.as_ref().and_then(|recent| quantiles(recent.sync_time)),
@@ -318,6 +319,20 @@ fn member_to_json(member: &MemberView) -> Value {
         json.extend(status);
     }
     json
+}
+
+fn client_to_json(load: &ClientLoad) -> Value {
+    json!({
+        "address": load.address,
+        "user": load.user,
+        "watches": load.watches,
+        "memory_bytes": load.memory_bytes,
+        "per_second": {
+            "requests": load.requests_per_second,
+            "received_bytes": load.received_bytes_per_second,
+            "sent_bytes": load.sent_bytes_per_second,
+        },
+    })
 }
 
 fn recent_to_json(recent: &Recent) -> Value {

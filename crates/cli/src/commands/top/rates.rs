@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proto::balsa::monitor::v1::member_status::Role;
 use proto::balsa::monitor::v1::{
-    Durations, Member, MemberStatus, MembersResponse, Prefix, PrefixesResponse,
+    ClientLoad, Durations, Member, MemberStatus, MembersResponse, Prefix, PrefixesResponse,
 };
 
 /// Remembers the last status of each member.
@@ -45,6 +45,8 @@ pub struct StatusView {
     pub free_disk_bytes: Option<u64>,
     /// `None` if there is no earlier sample from the same process.
     pub recent: Option<Recent>,
+    /// Its busiest clients.
+    pub clients: Vec<ClientLoad>,
 }
 
 /// A member's rates (per second) and latencies since the previous poll.
@@ -89,6 +91,7 @@ impl Rates {
         };
         let view = StatusView {
             role: now.role(),
+            clients: now.clients.clone(),
             term: now.term,
             revision: now.revision,
             lag: committed.map(|committed| committed.saturating_sub(now.applied_index)),

@@ -4,15 +4,16 @@
 //!   cluster, leader, revisions       Line
 //!   members and what they do         Table, with the columns that fit
 //!   problems                         Lines
+//!   the busiest clients              Table
 //!   space by prefix │ writes by prefix
 //!   keys, rule for the prefixes      Lines
 //! ```
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::time::Duration;
 
-use proto::balsa::monitor::v1::PrefixesResponse;
 use proto::balsa::monitor::v1::member_status::Role;
+use proto::balsa::monitor::v1::{ClientLoad, PrefixesResponse};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -128,15 +129,18 @@ impl Widget for &View {
         let Some(cluster) = &self.cluster else { return };
         let problems = problems(cluster);
         let foot = self.foot();
-        let [members, notes, prefixes, foot_area] = Layout::vertical([
+        let clients = busiest_clients(cluster);
+        let [members, notes, clients_area, prefixes, foot_area] = Layout::vertical([
             Constraint::Length(cluster.members.len() as u16 + 2),
             Constraint::Length(problems.len() as u16 + 1),
+            Constraint::Length(clients_height(&clients) as u16),
             Constraint::Min(0),
             Constraint::Length(foot.len() as u16),
         ])
         .areas(rest);
         self.members(cluster, members.width).render(members, buffer);
         lines(problems, notes, buffer);
+        clients_table(&clients).render(clients_area, buffer);
         lines(foot, foot_area, buffer);
         if let Some(response) = &self.prefixes {
             let parts = [Constraint::Fill(1), Constraint::Fill(1)];
@@ -159,10 +163,12 @@ impl View {
             let highest = space.max(writes).min(TEXT_PREFIXES) + 3;
             if width >= WIDE { highest } else { 2 * highest }
         });
-        let members = self
-            .cluster
-            .as_ref()
-            .map_or(0, |cluster| cluster.members.len() + problems(cluster).len() + 3);
+        let members = self.cluster.as_ref().map_or(0, |cluster| {
+            cluster.members.len()
+                + problems(cluster).len()
+                + 3
+                + clients_height(&busiest_clients(cluster))
+        });
         let height = (1 + members + lists + self.foot().len()) as u16;
         let area = Rect::new(0, 0, width, height);
         let mut buffer = Buffer::empty(area);
@@ -263,6 +269,57 @@ fn problems(cluster: &Cluster) -> Vec<Line<'static>> {
         }
     }
     problems.into_iter().map(|problem| Line::from(problem).red()).collect()
+}
+
+/// The maximum number of clients shown.
+const CLIENTS: usize = 5;
+
+/// The leading client in each column, then the second in each, and so on. So a client with few
+/// requests is shown if it has the most bytes or watches.
+fn busiest_clients(cluster: &Cluster) -> Vec<(&MemberView, &ClientLoad)> {
+    let measures: [fn(&ClientLoad) -> u64; 4] = [
+        |load| load.requests_per_second,
+        |load| load.received_bytes_per_second + load.sent_bytes_per_second,
+        |load| load.watches,
+        |load| load.memory_bytes,
+    ];
+    let responding = cluster.responding();
+    let mut rest: Vec<_> = responding
+        .flat_map(|(member, status)| status.clients.iter().map(move |load| (member, load)))
+        .collect();
+    let mut busiest = Vec::new();
+    for measure in measures.iter().cycle().take(CLIENTS * measures.len()) {
+        rest.sort_by_key(|(_, load)| measure(load));
+        busiest.extend(rest.pop_if(|(_, load)| measure(load) > 0));
+    }
+    busiest.truncate(CLIENTS);
+    busiest.sort_by_key(|(_, load)| Reverse(load.requests_per_second));
+    busiest
+}
+
+fn clients_height(clients: &[(&MemberView, &ClientLoad)]) -> usize {
+    if clients.is_empty() { 0 } else { clients.len() + 2 }
+}
+
+fn clients_table(clients: &[(&MemberView, &ClientLoad)]) -> Table<'static> {
+    let row = |(member, load): &(&MemberView, &ClientLoad)| {
+        let names = [load.address.clone(), load.user.escape_debug().to_string(), name(member)];
+        let amounts = [
+            number(load.requests_per_second as f64),
+            format_size(load.received_bytes_per_second),
+            format_size(load.sent_bytes_per_second),
+            number(load.watches as f64),
+            format_size(load.memory_bytes),
+        ];
+        Row::new(names.map(Cell::from).into_iter().chain(amounts.map(right)))
+    };
+    let amounts =
+        ["REQ/s", "IN/s", "OUT/s", "WATCHES", "MEMORY"].map(|title| right(title.to_owned()));
+    let titles =
+        Row::new(["BUSIEST CLIENTS", "USER", "MEMBER"].map(Cell::from).into_iter().chain(amounts));
+    let names = [Constraint::Min(21), Constraint::Fill(1), Constraint::Fill(1)];
+    let widths = names.into_iter().chain([6, 7, 7, 7, 7].map(Constraint::Length));
+    Table::new(clients.iter().map(row), widths).header(titles.style(Style::new().reversed()))
 }
 
 fn space_table(response: &PrefixesResponse) -> Table<'static> {
@@ -394,6 +451,19 @@ mod tests {
             read_time: None,
             sync_time: Some(Quantiles { p50: 447, p99: 1_048_575 }),
         };
+        let client = |n: u64| ClientLoad {
+            address: format!("10.0.0.{n}:40000"),
+            user: "apiserver".to_owned(),
+            requests_per_second: 100 * n,
+            received_bytes_per_second: 50_000 * n,
+            ..ClientLoad::default()
+        };
+        let watcher = ClientLoad {
+            user: "\u{1b}[2J".to_owned(),
+            watches: 30_000,
+            memory_bytes: 9_000_000,
+            ..client(0)
+        };
         let leader = StatusView {
             role: Role::Leader,
             term: 4,
@@ -404,9 +474,15 @@ mod tests {
             quota_bytes: 0,
             free_disk_bytes: None,
             recent: Some(recent),
+            clients: (1..=6).map(client).chain([watcher]).collect(),
         };
-        let follower =
-            StatusView { role: Role::Follower, lag: Some(17), recent: None, ..leader.clone() };
+        let follower = StatusView {
+            role: Role::Follower,
+            lag: Some(17),
+            recent: None,
+            clients: Vec::new(),
+            ..leader.clone()
+        };
         let member = |id, name: &str, status| MemberView {
             id,
             name: name.to_owned(),

@@ -17,16 +17,20 @@ mod serve;
 
 use std::process::ExitCode;
 
-use mimalloc::MiMalloc;
-
 use flags::{DevSettings, FlagError, Task};
 use restore::RestoreSettings;
 use serve::EXIT_FAILURE;
 
-/// Many threads allocate small objects for requests. The system allocator took 10 % of a write's
-/// CPU time; mimalloc takes half of that.
+/// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread that
+/// allocated it: under mixed loads a node took nearly twice as much as with jemalloc.
+#[cfg(feature = "rocksdb")]
 #[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// mimalloc compiles much faster, and takes half the CPU time of the system allocator.
+#[cfg(not(feature = "rocksdb"))]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code for an invalid command line.
 const EXIT_USAGE: u8 = 2;

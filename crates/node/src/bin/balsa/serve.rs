@@ -204,6 +204,7 @@ async fn start(
         .change_policy(settings.change_policy)
         .auth(settings.auth)
         .quota_bytes(settings.quota)
+        .memory_limit(settings.memory_limit)
         .auto_compaction(settings.auto_compaction)
         .corruption_checks(settings.corruption_checks)
         .catch_up_log_bytes(settings.catch_up_log_bytes)
@@ -249,6 +250,7 @@ fn options(settings: &Settings) -> Options {
     Options {
         request_bytes: settings.request_bytes,
         txn_ops: settings.txn_ops,
+        slow_requests: settings.slow_requests,
         concurrent_streams: settings.concurrent_streams,
         watch_progress_interval: settings.watch_progress_interval,
         keepalive_interval: settings.keepalive_interval,

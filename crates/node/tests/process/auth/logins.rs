@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use super::{Caller, start_with_users, unstarted};
-use crate::harness::{balsa, etcd_tools, run_alone};
+use crate::harness::{TestCluster, balsa, etcd_tools, run_alone};
 
 /// Sends 100 concurrent copies of a request.
 fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
@@ -69,4 +69,36 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
             assert!(beside[1] <= alone[1] + Duration::from_millis(5));
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn canceled_logins_do_not_count_as_wrong_passwords() {
+    let mut cluster = TestCluster::unstarted(1, &["--bcrypt-cost=10"], &[]);
+    let anonymous = start_with_users(&mut cluster).await;
+    for _ in 0..20 {
+        let login = anonymous.call("Authenticate {name: root, password: pw}");
+        let _ = tokio::time::timeout(Duration::from_millis(10), login).await;
+    }
+    // After 20 wrong passwords, this would wait for half a minute.
+    let login = tokio::time::timeout(Duration::from_secs(20), anonymous.login("root"));
+    login.await.expect("the login is not delayed");
+    assert_eq!(cluster.metric(0, "balsa_logins_failed_total").await, 0.0);
+}
+
+/// A member starts the TTL of a token when it applies the login.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_token_does_not_work_at_a_member_that_applies_its_login_late() {
+    let mut cluster = unstarted(&balsa(), 3, "--auth-token-ttl=2");
+    start_with_users(&mut cluster).await;
+    let leader = Caller::at(&cluster, 0).await.login("root").await;
+    let id = leader.call("Status {}").await.expect("get status");
+    let late = if id["leader"] == id["header"]["memberId"] { 1 } else { 0 };
+    let (at_late, other) = (Caller::at(&cluster, late).await, Caller::at(&cluster, 2).await);
+    cluster.process(late).pause().expect("pause node");
+    let root = other.login("root").await;
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    cluster.process(late).resume().expect("resume node");
+    at_late.login("ann").await.run("Put {key: app/a}").await;
+    let token = root.token.as_deref().expect("token");
+    at_late.with_token(token).is_rejected("Put {key: a}", "invalid auth token").await;
 }

@@ -8,12 +8,10 @@ mod attacks;
 mod logins;
 
 use std::path::Path;
-use std::sync::LazyLock;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::Value;
 use tokio::time::timeout;
 use tonic::client::Grpc;
@@ -21,6 +19,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
+use super::harness::methods::{METHODS, parse_request, path_of};
 use super::harness::{STEP_TIMEOUT, TestCluster, connect};
 
 /// `ann` has some permissions, and `nobody` has none. All passwords are `pw`.
@@ -35,14 +34,6 @@ const USERS: &str = "
     RoleGrantPermission {name: app, perm: {permType: READ, key: r, range_end: s}}
     RoleGrantPermission {name: app, perm: {permType: WRITE, key: w}}
     AuthEnable {}";
-
-/// All methods of the client API.
-static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
-    let pool =
-        DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("decode the file descriptors");
-    let services = pool.services().filter(|service| service.package_name() != "balsa.raft.v1");
-    services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
-});
 
 /// The flag for JWTs with the secret that [`unstarted`] writes.
 const HS256: &str = "--auth-token=jwt,sign-method=HS256,priv-key=@/secret";
@@ -113,18 +104,13 @@ impl Caller {
     }
 
     async fn open(&self, line: &str) -> Result<Streaming<Value>, String> {
-        let (name, fields) = line.split_once(' ').expect("line is `Method {fields}`");
-        let method =
-            METHODS.iter().find(|method| method.name() == name).expect("look up the method");
-        let mut fields = serde_yaml_ng::from_str(fields).expect("parse fields as YAML");
-        encode_bytes(&mut fields, &method.input());
-        let message = DynamicMessage::deserialize(method.input(), fields).expect(line);
+        let (method, message) = parse_request(line);
         let stays_open = stream::pending().take(usize::from(method.is_client_streaming()));
         let mut request = Request::new(stream::iter([message]).chain(stays_open));
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().expect("parse metadata value"));
         }
-        let path = format!("/{}/{name}", method.parent_service().full_name());
+        let path = path_of(method);
         let mut client = Grpc::new(self.channel.clone());
         client.ready().await.map_err(|error| error.to_string())?;
         let call = client.streaming(
@@ -143,22 +129,6 @@ async fn next(responses: &mut Streaming<Value>) -> Result<Value, String> {
 
 fn describe(status: Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
-}
-
-/// Base64-encodes the text in all `bytes` fields.
-fn encode_bytes(value: &mut Value, message: &MessageDescriptor) {
-    if let Value::Array(items) = value {
-        return items.iter_mut().for_each(|item| encode_bytes(item, message));
-    }
-    for (name, value) in value.as_object_mut().expect("message is an object") {
-        match message.get_field_by_name(name).expect(name).kind() {
-            prost_reflect::Kind::Message(inner) => encode_bytes(value, &inner),
-            prost_reflect::Kind::Bytes => {
-                *value = BASE64_STANDARD.encode(value.as_str().expect(name)).into()
-            }
-            _ => {}
-        }
-    }
 }
 
 /// A codec that sends any message and decodes responses of this type to JSON.

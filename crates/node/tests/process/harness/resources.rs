@@ -26,6 +26,11 @@ pub fn memory(pid: u32) -> u64 {
     read_status(pid, "VmRSS:")
 }
 
+/// The part of that which no file backs: what counts towards `--memory-limit`.
+pub fn anonymous_memory(pid: u32) -> u64 {
+    read_status(pid, "RssAnon:")
+}
+
 fn read_status(pid: u32, name: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("read file");
     let line = status.lines().find_map(|line| line.strip_prefix(name));

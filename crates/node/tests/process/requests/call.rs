@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tower_service::Service;
 
 use crate::etcdctl::wire;
+use crate::harness::methods::framed;
 
 /// How long to wait for a response. Some requests get none.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,13 +95,6 @@ impl Row {
         let outcome = outcome.unwrap_or_else(|_| Err("no response".to_owned()));
         outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, content: error })
     }
-}
-
-/// A message in a gRPC frame: a flag, the length, the bytes. The flag is 1 if the message is
-/// compressed, otherwise 0.
-pub fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(message.len()).expect("length fits in u32");
-    [&[flag], &length.to_be_bytes()[..], message].concat()
 }
 
 async fn exchange(

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use balsa::api::{Collector, Jwt};
+use balsa::api::{Collector, Jwt, Thresholds};
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
-    FORMAT_VERSION, ListenAddress,
+    FORMAT_VERSION, ListenAddress, MemoryLimit,
 };
 use raft_driver::request::MAX_COMMAND_BYTES;
 
@@ -83,6 +83,10 @@ pub struct Settings {
     pub corruption_checks: CorruptionChecks,
     /// How much disk space is kept free.
     pub disk_reserve: DiskReserve,
+    /// How much memory the process may use.
+    pub memory_limit: MemoryLimit,
+    /// When a request is logged as slow.
+    pub slow_requests: Thresholds,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// The maximum size of a request, in bytes.
@@ -222,6 +226,8 @@ impl Settings {
                 "auto" => DiskReserve::Auto,
                 _ => DiskReserve::Bytes(values.number("disk-reserve-bytes")?),
             },
+            memory_limit: memory_limit(values)?,
+            slow_requests: slow_requests(values)?,
             txn_ops: values.number("max-txn-ops")?,
             request_bytes: values.number_up_to("max-request-bytes", MAX_COMMAND_BYTES as u64)?,
             concurrent_streams: values
@@ -382,6 +388,41 @@ fn snapshot_count(values: &Values) -> Result<Option<u64>, FlagError> {
 fn quota(values: &Values) -> Result<Option<u64>, FlagError> {
     let quota = values.signed("quota-backend-bytes")?;
     Ok(u64::try_from(quota).ok().filter(|quota| *quota > 0))
+}
+
+/// A number of bytes, with a unit as Kubernetes writes it (`512Mi`) or with a `B` after that.
+fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
+    let (name, text) = ("memory-limit", values.text("memory-limit"));
+    if text == "auto" {
+        return Ok(MemoryLimit::default());
+    }
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let units =
+        ["", "k", "M", "G", "T"].into_iter().zip(0..).map(|(unit, n)| (unit, 1000_u64.pow(n)));
+    let binary =
+        ["Ki", "Mi", "Gi", "Ti"].into_iter().zip(1..).map(|(unit, n)| (unit, 1024_u64.pow(n)));
+    let unit = unit.strip_suffix('B').unwrap_or(unit);
+    let factor = units.chain(binary).find(|(known, _)| *known == unit);
+    match number
+        .parse::<f64>()
+        .ok()
+        .zip(factor)
+        .map(|(number, (_, factor))| (number * factor as f64) as u64)
+    {
+        Some(bytes) if bytes >= MemoryLimit::MIN_BYTES => Ok(MemoryLimit::of(bytes)),
+        Some(_) => Err(FlagError::invalid(name, text, "it must be at least 128MiB")),
+        None => Err(FlagError::invalid(name, text, "it is not a size such as 512MiB or 2G")),
+    }
+}
+
+/// As in etcd, 0 means the default.
+fn slow_requests(values: &Values) -> Result<Thresholds, FlagError> {
+    let time =
+        |name, default| values.time(name).map(|time| if time.is_zero() { default } else { time });
+    Ok(Thresholds {
+        apply: time("warning-apply-duration", Thresholds::default().apply)?,
+        unary: time("warning-unary-request-duration", Thresholds::default().unary)?,
+    })
 }
 
 /// As in etcd, a plain number means hours or revisions, and 0 keeps everything. With revisions a
@@ -670,6 +711,8 @@ mod tests {
             (&[("heartbeat-interval", "300")], "5 times"),
             (&[("election-timeout", "60000")], "at most"),
             (&[("quota-backend-bytes", "2G")], "not a valid integer"),
+            (&[("memory-limit", "512")], "at least 128MiB"),
+            (&[("memory-limit", "512m")], "not a size"),
             (&[("disk-reserve-bytes", "-1")], "not a valid integer"),
             (&[("listen-client-urls", client)], "--advertise-client-urls is required"),
             (&[("listen-client-urls", "")], "a URL is required"),

@@ -329,8 +329,18 @@ pub const FLAGS: &[Flag] = &[
         "0",
         "calls traced per million; a traceparent header overrides this",
     ),
-    flag("warning-apply-duration", Time, "100ms", NoEffect),
-    flag("warning-unary-request-duration", Time, "300ms", NoEffect),
+    implemented(
+        "warning-apply-duration",
+        Time,
+        "100ms",
+        "a request that takes longer to read or apply is logged",
+    ),
+    implemented(
+        "warning-unary-request-duration",
+        Time,
+        "300ms",
+        "a unary call that takes longer in total is logged",
+    ),
     // Maintenance.
     implemented(
         "auto-compaction-mode",
@@ -413,6 +423,12 @@ pub const FLAGS: &[Flag] = &[
         Number,
         "8589934592",
         "log bytes retained while a member catches up from a snapshot; at most 25% of the disk",
+    ),
+    implemented(
+        "memory-limit",
+        Text,
+        "auto",
+        "memory that the process may use, such as 512MiB; auto: the cgroup's limit or the machine's",
     ),
     implemented(
         "disk-reserve-bytes",

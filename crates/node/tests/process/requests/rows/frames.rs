@@ -5,7 +5,7 @@ use prost::Message;
 use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 
 use super::Row;
-use crate::requests::call::framed;
+use crate::harness::methods::framed;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 

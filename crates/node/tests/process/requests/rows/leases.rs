@@ -6,8 +6,8 @@ use proto::etcdserverpb::{
     LeaseTimeToLiveRequest, PutRequest, RangeRequest,
 };
 
-use super::super::call::framed;
 use super::Row;
+use crate::harness::methods::framed;
 
 /// All test cases of this file.
 pub fn rows() -> Vec<Row> {

@@ -1,149 +1,13 @@
-//! Client connections, over HTTP/1 or HTTP/2.
-//!
-//! Timeouts keep a slow, silent or disconnected client from holding resources forever.
+//! Coalesces the writes to a client, and limits its pings.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use axum::Router;
 use bytes::{Buf as _, BytesMut};
-use hyper::Request;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use raft_net::listener::{Connection, has_data, remote_address, socket_of};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
-use tokio_util::either::Either;
-use tokio_util::sync::CancellationToken;
-use tower_service::Service as _;
-
-use crate::access::OverTls;
-use crate::auth::Remote;
-use crate::limits::{RenewalStreams, UnreadBytes};
-use crate::metrics::Metrics;
-use crate::options::Options;
-
-/// The idle time before the first TCP keepalive probe, and the interval between probes.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
-
-/// The HTTP/2 connection window: how many bytes a client may send ahead of the services.
-///
-/// This also limits the number of small messages: `h2` closes a connection that has more than one
-/// unread message per 512 bytes of window, 2,000 by default. A client that opens more watches at
-/// once, for example after reconnecting, would be disconnected again and again.
-const UNREAD_REQUEST_BYTES: u32 = 16 << 20;
-
-/// Handles the connections of one socket.
-#[derive(Clone)]
-pub struct ConnectionHandler {
-    builder: Builder<TokioExecutor>,
-    router: Router,
-    head_timeout: Duration,
-    min_ping_interval: Duration,
-    has_cert_users: bool,
-    metrics: Arc<Metrics>,
-    stop: CancellationToken,
-}
-
-impl ConnectionHandler {
-    /// Serves the router until `stop` is cancelled.
-    pub fn new(
-        router: Router,
-        options: &Options,
-        metrics: &Arc<Metrics>,
-        stop: &CancellationToken,
-    ) -> ConnectionHandler {
-        let mut builder = Builder::new(TokioExecutor::new());
-        builder
-            .http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(options.head_timeout)
-            // As in etcd, since some clients compare header names case-sensitively.
-            .title_case_headers(true);
-        let sends_pings = !options.keepalive_interval.is_zero();
-        builder
-            .http2()
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(options.concurrent_streams)
-            .initial_connection_window_size(UNREAD_REQUEST_BYTES)
-            .keep_alive_interval(sends_pings.then_some(options.keepalive_interval))
-            .keep_alive_timeout(options.keepalive_timeout);
-        ConnectionHandler {
-            builder,
-            router,
-            head_timeout: options.head_timeout,
-            min_ping_interval: options.keepalive_min_time,
-            has_cert_users: options.has_cert_users,
-            metrics: Arc::clone(metrics),
-            stop: stop.clone(),
-        }
-    }
-
-    /// Serves a connection until it ends. After `stop`, only open requests are completed.
-    pub async fn serve(self, mut stream: Connection) {
-        let started = tokio::select! {
-            started = timeout(self.head_timeout, has_data(&mut stream)) => started,
-            () = self.stop.cancelled() => return,
-        };
-        // The client disconnected, or sent nothing in time.
-        if started != Ok(true) || enable_keepalive(&stream).is_err() {
-            return;
-        }
-        let (router, unread) = (self.router, Arc::<UnreadBytes>::default());
-        let renewals = RenewalStreams::default();
-        let is_tls = matches!(stream, Either::Right(_));
-        let user = match &stream {
-            Either::Right(stream) if self.has_cert_users => stream.common_name().map(Arc::from),
-            _ => None,
-        };
-        let remote = Remote { address: remote_address(socket_of(&stream)), user };
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(Arc::clone(&unread));
-            request.extensions_mut().insert(renewals.clone());
-            request.extensions_mut().insert(remote.clone());
-            if is_tls {
-                request.extensions_mut().insert(OverTls);
-            }
-            router.clone().call(request)
-        });
-        let (alive, closed) = oneshot::channel();
-        let stream = ClientStream::new(stream, self.min_ping_interval).signal_end(alive);
-        let ended = {
-            let stream = TokioIo::new(stream);
-            let connection = self.builder.serve_connection_with_upgrades(stream, service);
-            let mut connection = std::pin::pin!(connection);
-            tokio::select! {
-                ended = connection.as_mut() => ended,
-                () = self.stop.cancelled() => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.await
-                }
-            }
-        };
-        if let Err(error) = ended {
-            self.metrics.count_broken_connection();
-            tracing::debug!(error, "connection broken");
-        }
-        // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
-        let _ = closed.await;
-    }
-}
-
-fn enable_keepalive(connection: &Connection) -> io::Result<()> {
-    use rustix::net::sockopt;
-    if let Either::Left(stream) = socket_of(connection) {
-        sockopt::set_socket_keepalive(stream, true)?;
-        sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
-        sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)?;
-    }
-    Ok(())
-}
 
 /// The maximum number of buffered bytes.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -312,8 +176,8 @@ pub const TOO_MANY_PINGS: &[u8] =
 
 /// Limits how often a client may send HTTP/2 PING frames while the server sends it nothing else
 /// (`--grpc-keepalive-min-time`). As in etcd, a client that pings more often gets an error and is
-/// disconnected, and then halves its rate. hyper acks pings itself and has no such setting, so this
-/// counts the acks in hyper's output.
+/// disconnected, and then halves its rate. `h2` acks pings itself and has no such setting, so this
+/// counts the acks in its output.
 #[derive(Debug)]
 pub struct PingLimit {
     min_interval: Duration,
@@ -355,6 +219,7 @@ impl PingLimit {
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Wake, Waker};
 

@@ -1,0 +1,300 @@
+//! The bookkeeping of one pool: who holds how much, and whose turn it is.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::task::Waker;
+
+use crate::{Limits, Usage};
+
+/// The reserve is divided among at least this many accounts, so that the first ones leave some of
+/// it to those that are opened later.
+const MIN_ALLOWANCES: usize = 16;
+
+/// The place of a waiting request.
+pub type Ticket = u64;
+
+/// What one permit holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Holding {
+    pub amount: u64,
+    pub is_from_reserve: bool,
+    /// The waiting request that it has overtaken, or 0.
+    pub overtook: Ticket,
+}
+
+#[derive(Debug)]
+pub struct Ledger {
+    pub limits: Limits,
+    /// The tasks to wake once the lock is released.
+    pub served: Vec<Waker>,
+    total: Held,
+    /// Indexed by account id.
+    accounts: Vec<Balance>,
+    /// The ids of closed accounts.
+    vacant: Vec<usize>,
+    /// The accounts that wait for room in the common part. The first one's request does not fit.
+    turns: VecDeque<usize>,
+    /// That request, if there is one.
+    first: Option<First>,
+    last_ticket: Ticket,
+    waiting: u64,
+    /// The requests that were served, until their tasks take the permits.
+    granted: BTreeMap<Ticket, Holding>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct First {
+    ticket: Ticket,
+    amount: u64,
+    /// The sum of the permits that have overtaken it.
+    overtaken_by: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Held {
+    common: u64,
+    reserve: u64,
+}
+
+#[derive(Debug, Default)]
+struct Balance {
+    held: Held,
+    /// The waiting requests with their amounts, oldest first.
+    queue: BTreeMap<Ticket, (u64, Waker)>,
+    /// Whether the account is in [`Ledger::turns`]. It is not while it holds its share.
+    has_turn: bool,
+}
+
+impl Held {
+    fn part(&mut self, holding: Holding) -> &mut u64 {
+        if holding.is_from_reserve { &mut self.reserve } else { &mut self.common }
+    }
+}
+
+impl Ledger {
+    pub fn new(limits: Limits) -> Ledger {
+        Ledger {
+            limits,
+            served: Vec::new(),
+            total: Held::default(),
+            accounts: Vec::new(),
+            vacant: Vec::new(),
+            turns: VecDeque::new(),
+            first: None,
+            last_ticket: 0,
+            waiting: 0,
+            granted: BTreeMap::new(),
+        }
+    }
+
+    pub fn open(&mut self) -> usize {
+        self.vacant.pop().unwrap_or_else(|| {
+            self.accounts.push(Balance::default());
+            self.accounts.len() - 1
+        })
+    }
+
+    /// Closes an account without permits and requests. It may still have a turn, which passes.
+    pub fn close(&mut self, id: usize) {
+        self.vacant.push(id);
+    }
+
+    pub fn usage(&self) -> Usage {
+        let capacity = self.limits.common + self.limits.reserve;
+        Usage { capacity, used: self.total.common + self.total.reserve, waiting: self.waiting }
+    }
+
+    pub fn held_by(&self, id: usize) -> u64 {
+        let Held { common, reserve } = self.accounts[id].held;
+        common + reserve
+    }
+
+    pub fn blocks_a_request(&self, id: usize) -> bool {
+        let account = &self.accounts[id];
+        account.held.common > 0 && (!self.turns.is_empty() || !account.queue.is_empty())
+    }
+
+    /// Serves a request, or keeps it in the queue under `ticket`.
+    pub fn poll(
+        &mut self,
+        id: usize,
+        amount: u64,
+        ticket: &mut Option<Ticket>,
+        waker: &Waker,
+    ) -> Option<Holding> {
+        if ticket.is_none() {
+            let (amount, mut holding) = (amount.min(self.limits.common), Holding::default());
+            if self.try_resize(id, &mut holding, amount) {
+                return Some(holding);
+            }
+            self.last_ticket += 1;
+            self.waiting += 1;
+            self.accounts[id].queue.insert(self.last_ticket, (amount, waker.clone()));
+            *ticket = Some(self.last_ticket);
+            self.serve(id);
+        }
+        let ticket = (*ticket)?;
+        if let Some((_, known)) = self.accounts[id].queue.get_mut(&ticket) {
+            known.clone_from(waker);
+        }
+        self.granted.remove(&ticket)
+    }
+
+    /// Withdraws a request, which may have been served already.
+    pub fn cancel(&mut self, id: usize, ticket: Ticket) {
+        if self.accounts[id].queue.remove(&ticket).is_some() {
+            self.waiting -= 1;
+        } else if let Some(holding) = self.granted.remove(&ticket) {
+            self.subtract(id, holding);
+        }
+        self.serve(id);
+    }
+
+    pub fn try_resize(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
+        let old = *holding;
+        self.subtract(id, old);
+        let is_from_reserve = match amount {
+            _ if amount <= old.amount => Some(old.is_from_reserve),
+            _ if self.fits_without_waiting(id, amount) => Some(false),
+            _ => self.fits_in_reserve(id, amount).then_some(true),
+        };
+        if let Some(is_from_reserve) = is_from_reserve {
+            let overtook = if amount <= old.amount { old.overtook } else { self.first_ticket() };
+            *holding = Holding { amount, is_from_reserve, overtook };
+        }
+        self.add(id, *holding);
+        if self.waiting > 0 {
+            self.serve(id);
+        }
+        is_from_reserve.is_some()
+    }
+
+    /// Resizes in the common part, whatever its limit. Returns whether it is within the limit.
+    pub fn force(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
+        self.subtract(id, *holding);
+        *holding = Holding { amount, is_from_reserve: false, overtook: self.first_ticket() };
+        self.add(id, *holding);
+        self.total.common <= self.limits.common
+    }
+
+    fn free(&self) -> u64 {
+        self.limits.common.saturating_sub(self.total.common)
+    }
+
+    fn fits_without_waiting(&self, id: usize, amount: u64) -> bool {
+        let account = &self.accounts[id];
+        let is_next = account.queue.is_empty() && self.may_overtake();
+        is_next && amount <= self.free() && account.held.common < self.limits.share.min(self.free())
+    }
+
+    fn first_ticket(&self) -> Ticket {
+        self.first.map_or(0, |first| first.ticket)
+    }
+
+    /// Whether no request waits, or the first one would not fit even if nothing had overtaken it.
+    fn may_overtake(&self) -> bool {
+        self.first.is_none_or(|first| first.amount > self.free() + first.overtaken_by)
+    }
+
+    fn fits_in_reserve(&self, id: usize, amount: u64) -> bool {
+        let accounts = (self.accounts.len() - self.vacant.len()).max(MIN_ALLOWANCES);
+        let allowance = self.limits.reserve / accounts as u64;
+        let held = self.accounts[id].held.reserve.saturating_add(amount);
+        held <= self.limits.minimum
+            || (held <= allowance && self.total.reserve + amount <= self.limits.reserve)
+    }
+
+    /// Serves all requests that fit, after a change to the account `changed`.
+    fn serve(&mut self, changed: usize) {
+        while self.next_amount(changed).is_some_and(|amount| self.fits_in_reserve(changed, amount))
+        {
+            self.grant_next(changed, true);
+        }
+        self.give_turn(changed);
+        while let Some(&id) = self.turns.front() {
+            let next =
+                self.accounts[id].queue.first_key_value().filter(|_| self.is_below_share(id));
+            match next.map(|(ticket, (amount, _))| (*ticket, *amount)) {
+                Some((ticket, amount)) if amount > self.free() => {
+                    if self.first_ticket() != ticket {
+                        self.first = Some(First { ticket, amount, overtaken_by: 0 });
+                    }
+                    return self.backfill();
+                }
+                _ => self.take_turn(0),
+            }
+        }
+        self.first = None;
+    }
+
+    /// Serves later requests while the first one waits for older permits. A nearly full pool is not
+    /// worth the search.
+    fn backfill(&mut self) {
+        let mut position = 1;
+        while self.free() > self.limits.common / 16
+            && self.may_overtake()
+            && let Some(&id) = self.turns.get(position)
+        {
+            match self.next_amount(id) {
+                Some(amount) if amount > self.free() => position += 1,
+                _ => self.take_turn(position),
+            }
+        }
+    }
+
+    /// Serves the next request of an account in `turns`, which then goes to the end.
+    fn take_turn(&mut self, position: usize) {
+        let Some(id) = self.turns.remove(position) else { return };
+        self.accounts[id].has_turn = false;
+        if self.is_below_share(id) {
+            self.grant_next(id, false);
+            self.give_turn(id);
+        }
+    }
+
+    fn give_turn(&mut self, id: usize) {
+        if !self.accounts[id].has_turn && self.next_amount(id).is_some() && self.is_below_share(id)
+        {
+            self.accounts[id].has_turn = true;
+            self.turns.push_back(id);
+        }
+    }
+
+    fn is_below_share(&self, id: usize) -> bool {
+        self.accounts[id].held.common < self.limits.share
+    }
+
+    fn next_amount(&self, id: usize) -> Option<u64> {
+        self.accounts[id].queue.first_key_value().map(|(_, (amount, _))| *amount)
+    }
+
+    fn grant_next(&mut self, id: usize, is_from_reserve: bool) {
+        let Some((ticket, (amount, waker))) = self.accounts[id].queue.pop_first() else { return };
+        let holding = Holding { amount, is_from_reserve, overtook: self.first_ticket() };
+        self.add(id, holding);
+        self.granted.insert(ticket, holding);
+        self.served.push(waker);
+        self.waiting -= 1;
+    }
+
+    fn add(&mut self, id: usize, holding: Holding) {
+        *self.accounts[id].held.part(holding) += holding.amount;
+        *self.total.part(holding) += holding.amount;
+        if let Some(first) = self.overtaken(holding) {
+            first.overtaken_by += holding.amount;
+        }
+    }
+
+    fn subtract(&mut self, id: usize, holding: Holding) {
+        *self.accounts[id].held.part(holding) -= holding.amount;
+        *self.total.part(holding) -= holding.amount;
+        if let Some(first) = self.overtaken(holding) {
+            first.overtaken_by -= holding.amount;
+        }
+    }
+
+    fn overtaken(&mut self, holding: Holding) -> Option<&mut First> {
+        self.first
+            .as_mut()
+            .filter(|first| first.ticket == holding.overtook && !holding.is_from_reserve)
+    }
+}

@@ -1,0 +1,311 @@
+//! Pools of a limited resource, usually bytes of memory, that many clients share fairly.
+//!
+//! Each client has an [`Account`] with a [`Pool`]. It takes a [`Permit`] before it allocates, and
+//! keeps the permit for as long as the allocation lives.
+//!
+//! ```text
+//!   ├──────────────── common part ────────────────┤├── reserve ──┤
+//!    waiting accounts take turns,                   an equal allowance
+//!    and none starts beyond its share               for every account
+//! ```
+//!
+//! - **Turns.** When the common part is exhausted, requests wait. Each account's requests are
+//!   served in order, and accounts take turns. A large request is overtaken only while it waits for
+//!   permits that are older than its turn (backfilling), so it neither starves nor blocks the pool.
+//! - **Shares.** An account that holds its share waits, even if the pool has room. So one client
+//!   cannot take everything, yet a single request may be as large as the common part.
+//! - **The reserve** serves a request that the common part cannot serve now, if it fits in the
+//!   account's allowance. So a client that needs little never waits for those that need much.
+//!
+//! To avoid deadlocks, never wait for a pool while holding one of its permits. Something that grows
+//! uses a [`Meter`], which never waits. If the meter fails, release everything, wait for the larger
+//! amount, and start again.
+//!
+//! There are no threads and no clocks here, so this works with any async runtime and in a
+//! simulator.
+//!
+//! ```
+//! let pool = budget::Pool::new(budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 });
+//! let (alice, bob) = (pool.account(), pool.account());
+//! let permit = alice.try_acquire(80).expect("the pool is empty");
+//! assert!(bob.try_acquire(30).is_none());
+//! drop(permit);
+//! assert!(bob.try_acquire(30).is_some());
+//! ```
+
+mod ledger;
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use ledger::{Holding, Ledger, Ticket};
+
+/// The size of a [`Pool`], in the unit of its permits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The part for which accounts compete. It is also the size of the largest permit.
+    pub common: u64,
+    /// The part that is divided equally among all accounts, or among 16 if there are fewer.
+    pub reserve: u64,
+    /// An account that holds this much of the common part gets no further permit from it.
+    pub share: u64,
+    /// Every account gets this much, even if that exceeds the reserve. So the caller must limit the
+    /// number of accounts.
+    pub minimum: u64,
+}
+
+/// A limited resource. Clones are the same pool.
+#[derive(Clone, Debug)]
+pub struct Pool(Arc<Mutex<Ledger>>);
+
+/// How much of a [`Pool`] is in use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The common part plus the reserve.
+    pub capacity: u64,
+    /// The sum of all permits.
+    pub used: u64,
+    /// The number of requests that wait for a permit.
+    pub waiting: u64,
+}
+
+impl Pool {
+    /// An unused pool.
+    pub fn new(limits: Limits) -> Pool {
+        Pool(Arc::new(Mutex::new(Ledger::new(limits))))
+    }
+
+    /// A pool that is never exhausted.
+    pub fn unlimited() -> Pool {
+        Pool::new(Limits { common: u64::MAX / 2, reserve: 0, share: u64::MAX, minimum: 0 })
+    }
+
+    /// Opens an account, which is closed when it and its permits are dropped.
+    pub fn account(&self) -> Account {
+        Account(Arc::new(OpenAccount { id: self.with(Ledger::open), pool: self.clone() }))
+    }
+
+    /// The current usage.
+    pub fn usage(&self) -> Usage {
+        self.with(|ledger| ledger.usage())
+    }
+
+    /// Changes the ledger, and then wakes the requests that the change has served.
+    fn with<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut ledger);
+        if !ledger.served.is_empty() {
+            let served = std::mem::take(&mut ledger.served);
+            drop(ledger);
+            served.into_iter().for_each(Waker::wake);
+        }
+        result
+    }
+}
+
+/// One client's use of a [`Pool`]. Clones are the same account.
+#[derive(Clone, Debug)]
+pub struct Account(Arc<OpenAccount>);
+
+#[derive(Debug)]
+struct OpenAccount {
+    pool: Pool,
+    id: usize,
+}
+
+impl Account {
+    /// Waits for a permit. An amount above [`Account::largest`] gets the whole common part.
+    /// Dropping the future gives up its place in the queue.
+    pub fn acquire(&self, amount: u64) -> Acquire {
+        Acquire { account: Some(self.clone()), amount, ticket: None }
+    }
+
+    /// Returns a permit if that needs no waiting; see [`Permit::try_resize`].
+    pub fn try_acquire(&self, amount: u64) -> Option<Permit> {
+        let mut permit = self.empty_permit();
+        permit.try_resize(amount).then_some(permit)
+    }
+
+    /// A permit for nothing, which can be resized.
+    pub fn empty_permit(&self) -> Permit {
+        Permit { account: Some(self.clone()), holding: Holding::default() }
+    }
+
+    /// The size of the largest permit.
+    pub fn largest(&self) -> u64 {
+        self.with(|ledger, _| ledger.limits.common)
+    }
+
+    /// The sum of this account's permits.
+    pub fn held(&self) -> u64 {
+        self.with(|ledger, id| ledger.held_by(id))
+    }
+
+    /// Whether a request waits for something that this account holds.
+    pub fn blocks_a_request(&self) -> bool {
+        self.with(|ledger, id| ledger.blocks_a_request(id))
+    }
+
+    fn with<T>(&self, change: impl FnOnce(&mut Ledger, usize) -> T) -> T {
+        self.0.pool.with(|ledger| change(ledger, self.0.id))
+    }
+}
+
+impl Drop for OpenAccount {
+    fn drop(&mut self) {
+        self.pool.with(|ledger| ledger.close(self.id));
+    }
+}
+
+/// The future of [`Account::acquire`].
+#[derive(Debug)]
+#[must_use = "futures do nothing unless polled"]
+pub struct Acquire {
+    /// `None` once the permit is returned.
+    account: Option<Account>,
+    amount: u64,
+    /// The place in the queue.
+    ticket: Option<Ticket>,
+}
+
+impl Future for Acquire {
+    type Output = Permit;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Permit> {
+        let Acquire { account, amount, ticket } = &mut *self;
+        let open = account.as_ref().expect("a completed future is not polled");
+        match open.with(|ledger, id| ledger.poll(id, *amount, ticket, context.waker())) {
+            Some(holding) => Poll::Ready(Permit { account: account.take(), holding }),
+            None => Poll::Pending,
+        }
+    }
+}
+
+impl Drop for Acquire {
+    fn drop(&mut self) {
+        if let (Some(account), Some(ticket)) = (&self.account, self.ticket) {
+            account.with(|ledger, id| ledger.cancel(id, ticket));
+        }
+    }
+}
+
+/// A part of a pool, which is returned on drop. The default permit belongs to no pool, and can be
+/// resized without limit.
+#[derive(Debug, Default)]
+#[must_use = "the permit is returned when it is dropped"]
+pub struct Permit {
+    account: Option<Account>,
+    holding: Holding,
+}
+
+impl Permit {
+    /// The size of this permit.
+    pub fn amount(&self) -> u64 {
+        self.holding.amount
+    }
+
+    /// Changes the size if that needs no waiting. Shrinking always succeeds.
+    ///
+    /// Growing fails if it would delay a request that waits. It also fails if the account's other permits exceed what is
+    /// still free (dynamic thresholds: Choudhury and Hahne, 1998). So clients that never release
+    /// their permits leave room for a newcomer.
+    pub fn try_resize(&mut self, amount: u64) -> bool {
+        let Permit { account, holding } = self;
+        match account {
+            Some(account) if amount != holding.amount => {
+                account.with(|ledger, id| ledger.try_resize(id, holding, amount))
+            }
+            _ => {
+                holding.amount = amount;
+                true
+            }
+        }
+    }
+
+    /// Changes the size even if that overdraws the pool, for something that already exists. Others
+    /// then wait until the excess is returned. Returns whether the pool had room.
+    pub fn force_resize(&mut self, amount: u64) -> bool {
+        if self.try_resize(amount) {
+            return true;
+        }
+        let Permit { account, holding } = self;
+        account.as_ref().is_none_or(|it| it.with(|ledger, id| ledger.force(id, holding, amount)))
+    }
+
+    /// Moves up to `amount` into a new permit.
+    pub fn split(&mut self, amount: u64) -> Permit {
+        let amount = amount.min(self.holding.amount);
+        self.holding.amount -= amount;
+        Permit { account: self.account.clone(), holding: Holding { amount, ..self.holding } }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.try_resize(0);
+    }
+}
+
+/// Counts the size of something that grows, and keeps a permit that covers it.
+#[derive(Debug)]
+pub struct Meter {
+    permit: Permit,
+    weight: u64,
+    free: u64,
+    needed: u64,
+}
+
+impl Meter {
+    /// Starts at zero, with what `permit` already holds. Each unit counts `weight` times, for
+    /// example because it will be copied.
+    pub fn new(permit: Permit, weight: u64) -> Meter {
+        Meter { permit, weight, free: 0, needed: 0 }
+    }
+
+    /// A meter that never fails.
+    pub fn unlimited() -> Meter {
+        Meter::new(Permit::default(), 1)
+    }
+
+    /// Needs no permit for a total of up to `free`, which the caller has accounted for.
+    pub fn with_free(self, free: u64) -> Meter {
+        Meter { free, ..self }
+    }
+
+    /// Counts more units. Returns whether the total is covered. They are counted in any case.
+    pub fn add(&mut self, units: u64) -> bool {
+        self.needed = self.needed.saturating_add(units.saturating_mul(self.weight));
+        // Grow in steps, since each one takes the pool's lock.
+        self.is_covered()
+            || self.permit.try_resize(self.needed.saturating_add(self.needed / 8))
+            || self.permit.try_resize(self.needed)
+    }
+
+    /// Stops counting some units. The permit keeps its size.
+    pub fn remove(&mut self, units: u64) {
+        self.needed -= units * self.weight;
+    }
+
+    /// The weighted total.
+    pub fn needed(&self) -> u64 {
+        self.needed
+    }
+
+    /// Whether the total is free or covered by the permit.
+    pub fn is_covered(&self) -> bool {
+        self.needed <= self.free.max(self.permit.amount())
+    }
+
+    /// Stops counting some units, and returns their part of the permit.
+    pub fn split(&mut self, units: u64) -> Permit {
+        self.remove(units);
+        self.permit.split(units * self.weight)
+    }
+
+    /// Returns the permit, no larger than the total.
+    pub fn finish(mut self) -> Permit {
+        self.permit.try_resize(self.needed.min(self.permit.amount()));
+        self.permit
+    }
+}

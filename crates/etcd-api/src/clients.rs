@@ -1,0 +1,254 @@
+//! The connected clients: their accounts with the memory budget, and how much load each one causes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use kv_service::server::Accounts;
+
+use crate::slow::{SlowLog, Thresholds};
+
+/// How many clients are listed for each kind of load.
+const BUSIEST: usize = 5;
+
+/// All clients of a node.
+#[derive(Debug)]
+pub struct Clients {
+    /// The calls in flight, except for streams and for waiting for a lock.
+    pub open_requests: Count,
+    /// The calls that were rejected for lack of memory.
+    pub rejected: Count,
+    /// The streams and connections that were reset because they made no progress.
+    pub stalled: Count,
+    /// The bytes of responses that are not written to their sockets yet.
+    pub unsent_bytes: Count,
+    pub slow_log: SlowLog,
+    table: Mutex<Table>,
+}
+
+/// A statistic that any thread may change.
+#[derive(Debug, Default)]
+pub struct Count(AtomicU64);
+
+impl Count {
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    pub fn subtract(&self, amount: u64) {
+        self.0.fetch_sub(amount, Ordering::Relaxed);
+    }
+}
+
+/// One client connection. It lives until its last response is dropped.
+#[derive(Debug)]
+pub struct ClientConnection {
+    /// `None` for a Unix socket.
+    pub address: Option<SocketAddr>,
+    pub accounts: Arc<Accounts>,
+    pub clients: Arc<Clients>,
+    pub thresholds: Thresholds,
+    /// The user of its latest call.
+    pub user: Mutex<String>,
+    pub requests: Count,
+    /// In bytes, without TLS.
+    pub received: Count,
+    pub sent: Count,
+    pub watches: Count,
+    number: u64,
+}
+
+/// Requests, bytes received, and bytes sent.
+type Totals = [u64; 3];
+
+#[derive(Debug)]
+struct Table {
+    last_number: u64,
+    /// When the last two samples were taken. Rates are measured from the earlier one.
+    sampled_at: [Instant; 2],
+    /// By number, with the totals at those times.
+    open: BTreeMap<u64, (Weak<ClientConnection>, [Totals; 2])>,
+    /// By host: what closed connections have done since each of those times.
+    closed: BTreeMap<Option<IpAddr>, (String, [Totals; 2])>,
+}
+
+/// The load that a connection causes, or all recently closed connections of one host.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClientLoad {
+    /// `HOST:PORT`, `HOST` for closed connections, or `unix`.
+    pub address: String,
+    pub user: String,
+    /// Requests, bytes received and bytes sent per second, over the last 5 to 10 seconds.
+    pub rates: [u64; 3],
+    pub watches: u64,
+    /// What it holds of the memory budget, in bytes.
+    pub memory_bytes: u64,
+}
+
+impl Default for Clients {
+    fn default() -> Clients {
+        let (open, closed, sampled_at) = (BTreeMap::new(), BTreeMap::new(), [Instant::now(); 2]);
+        let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
+        let (open_requests, rejected, stalled, unsent_bytes, slow_log) = Default::default();
+        Clients { open_requests, rejected, stalled, unsent_bytes, slow_log, table }
+    }
+}
+
+impl Clients {
+    /// Adds a connection.
+    pub fn open(
+        self: &Arc<Clients>,
+        address: Option<SocketAddr>,
+        accounts: Accounts,
+        thresholds: Thresholds,
+    ) -> Arc<ClientConnection> {
+        let mut table = lock(&self.table);
+        table.last_number += 1;
+        let (number, clients, accounts) = (table.last_number, Arc::clone(self), Arc::new(accounts));
+        let (user, requests, received, sent, watches) = Default::default();
+        let connection = Arc::new(ClientConnection {
+            address,
+            accounts,
+            clients,
+            thresholds,
+            user,
+            requests,
+            received,
+            sent,
+            watches,
+            number,
+        });
+        table.open.insert(number, (Arc::downgrade(&connection), Default::default()));
+        connection
+    }
+
+    /// Starts a new interval for the rates. Call it every few seconds.
+    pub fn sample(&self) {
+        let connections = self.connections();
+        let mut table = lock(&self.table);
+        table.sampled_at = [table.sampled_at[1], Instant::now()];
+        for (connection, _) in &connections {
+            if let Some((_, samples)) = table.open.get_mut(&connection.number) {
+                *samples = [samples[1], connection.totals()];
+            }
+        }
+        table.closed.retain(|_, (_, since)| {
+            *since = [since[1], Totals::default()];
+            since[0] != Totals::default()
+        });
+    }
+
+    /// The clients with the most requests, traffic, watches or memory, by their rate of requests.
+    pub fn busiest(&self) -> Vec<ClientLoad> {
+        let connections = self.connections();
+        let table = lock(&self.table);
+        let seconds = table.sampled_at[0].elapsed().as_secs_f64();
+        let rates = |totals: Totals| totals.map(|total| (total as f64 / seconds).ceil() as u64);
+        let closed = table.closed.iter().map(|(host, (user, [since, _]))| ClientLoad {
+            address: describe(*host),
+            user: user.clone(),
+            rates: rates(*since),
+            ..ClientLoad::default()
+        });
+        let mut all: Vec<ClientLoad> = closed.collect();
+        drop(table);
+        all.extend(connections.iter().map(|(connection, earlier)| ClientLoad {
+            address: describe(connection.address),
+            user: lock(&connection.user).clone(),
+            rates: rates(difference(connection.totals(), *earlier)),
+            watches: connection.watches.get(),
+            memory_bytes: connection.accounts.memory().iter().map(|(_, it)| it.held()).sum(),
+        }));
+        let measures: [fn(&ClientLoad) -> u64; 4] = [
+            |load| load.rates[0],
+            |load| load.rates[1] + load.rates[2],
+            |load| load.watches,
+            |load| load.memory_bytes,
+        ];
+        let mut busiest = Vec::new();
+        for measure in measures {
+            all.sort_by_key(|load| Reverse(measure(load)));
+            let count = all.iter().take(BUSIEST).take_while(|load| measure(load) > 0).count();
+            busiest.extend(all.drain(..count));
+        }
+        busiest.sort_by_key(|load| Reverse(load.rates));
+        busiest
+    }
+
+    /// The open connections with their earlier samples. Dropping one locks the table, so the result
+    /// must outlive any lock that the caller takes.
+    fn connections(&self) -> Vec<(Arc<ClientConnection>, Totals)> {
+        let table = lock(&self.table);
+        let open = table.open.values();
+        open.filter_map(|(connection, [earlier, _])| Some((connection.upgrade()?, *earlier)))
+            .collect()
+    }
+}
+
+impl ClientConnection {
+    fn totals(&self) -> Totals {
+        [self.requests.get(), self.received.get(), self.sent.get()]
+    }
+}
+
+impl Drop for ClientConnection {
+    fn drop(&mut self) {
+        let mut table = lock(&self.clients.table);
+        let Some((_, samples)) = table.open.remove(&self.number) else { return };
+        let (user, since) = table.closed.entry(self.address.map(|it| it.ip())).or_default();
+        *user = std::mem::take(&mut lock(&self.user));
+        for (sums, sample) in since.iter_mut().zip(samples) {
+            sums.iter_mut()
+                .zip(difference(self.totals(), sample))
+                .for_each(|(sum, more)| *sum += more);
+        }
+    }
+}
+
+fn difference(now: Totals, earlier: Totals) -> Totals {
+    std::array::from_fn(|kind| now[kind] - earlier[kind])
+}
+
+/// An address as text. Unix sockets have none.
+pub fn describe(address: Option<impl ToString>) -> String {
+    address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
+}
+
+/// Locks a mutex, ignoring poisoning.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_service::MemoryLimit;
+    use kv_service::server::Pools;
+
+    use super::*;
+
+    #[test]
+    fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
+        let (clients, pools) = (Arc::<Clients>::default(), Pools::new(MemoryLimit::of(0)));
+        let open = |port| {
+            let address = SocketAddr::from(([10, 0, 0, 1], port));
+            clients.open(Some(address), pools.accounts(), Thresholds::default())
+        };
+        let connections: Vec<_> = (1..=20).map(open).collect();
+        connections.iter().zip(1..).for_each(|(it, number)| it.requests.add(1000 * number));
+        connections[0].watches.add(1);
+        (0..100).for_each(|_| open(99).requests.add(1000));
+        let listed =
+            || -> Vec<String> { clients.busiest().into_iter().map(|it| it.address).collect() };
+        let ports = ["", ":20", ":19", ":18", ":17", ":1"];
+        assert_eq!(listed(), ports.map(|port| format!("10.0.0.1{port}")));
+        (0..2).for_each(|_| clients.sample());
+        assert_eq!(listed(), ["10.0.0.1:1"], "only the watch is left");
+    }
+}

@@ -1,0 +1,367 @@
+//! HTTP/2 connections, directly on the `h2` library.
+//!
+//! hyper hides three things that isolating clients needs (docs/adr/0026-one-memory-budget.md):
+//!
+//! - **Receiving is separate from flow control.** A stream's frames are always taken from `h2` at
+//!   once, which would otherwise close the connection over many small ones. The client gets its
+//!   window back only when the service reads them. The window of the connection is as large as
+//!   possible, so streams that wait never block the others.
+//! - **A stream can be reset at any time**, even while its response waits for the client's window.
+//! - **Connections take turns.** Each reads and accepts only a little before the next one runs.
+
+use std::future::{pending, poll_fn};
+use std::mem::take;
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::SystemTime;
+
+use axum::body::Body;
+use budget::Permit;
+use bytes::Bytes;
+use futures_util::stream;
+use h2::server::{Builder, Connection, SendResponse};
+use h2::{FlowControl, Ping, PingPong, Reason, RecvStream, SendStream};
+use http::{HeaderValue, Request, Response, header};
+use http_body::Body as _;
+use kv_service::server::SMALL_BYTES;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::socket::ReadCredit;
+use super::{ConnectionHandler, Endpoint, rejection};
+use crate::call::{CALL_BYTES, Call, Chunk, Stall};
+use crate::clients::{ClientConnection, lock};
+use crate::options::Options;
+use crate::{go_grpc, status};
+
+/// How many bytes a connection reads in one turn, and how many streams it accepts.
+const TURN_BYTES: usize = 32 << 10;
+const TURN_STREAMS: usize = 32;
+
+/// The largest window that HTTP/2 allows.
+const MAX_WINDOW: u32 = (1 << 31) - 1;
+
+/// A stream's window is the pool for calls divided by this, between 16 KiB and 1 MiB. That is how
+/// much of a request may queue while it waits for memory.
+const WINDOW_DIVISOR: u64 = 2048;
+
+/// `h2` counts 256 bytes for each small frame that is not taken yet, and closes the connection above
+/// this many. A turn reads far fewer, but a stream's task may run late.
+const FRAME_BUDGET_BYTES: usize = 32 << 20;
+
+/// The maximum size of a request's headers, in bytes.
+const HEADER_BYTES: u32 = 16 << 10;
+
+/// Serves a connection until it ends.
+pub async fn serve(
+    handler: &ConnectionHandler,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    credit: ReadCredit,
+    endpoint: Endpoint,
+) -> Result<(), h2::Error> {
+    // One connection can get half of the pool. Beyond that, the client queues its calls itself.
+    let pool = endpoint.connection.accounts.calls.largest();
+    let streams = u32::try_from(pool / 4 / CALL_BYTES).unwrap_or(u32::MAX);
+    let mut connection = Builder::new()
+        .max_concurrent_streams(streams.min(handler.options.concurrent_streams))
+        .initial_window_size((pool / WINDOW_DIVISOR).clamp(16 << 10, 1 << 20) as u32)
+        .initial_connection_window_size(MAX_WINDOW)
+        .data_frame_budget(FRAME_BUDGET_BYTES)
+        .max_header_list_size(HEADER_BYTES)
+        .handshake(stream)
+        .await?;
+    let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
+    let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
+    let mut stop = pin!(handler.stop.cancelled());
+    let (endpoint, mut is_stopping) = (Arc::new(endpoint.clone()), false);
+    poll_fn(|context| {
+        if !is_stopping && stop.as_mut().poll(context).is_ready() {
+            is_stopping = true;
+            connection.graceful_shutdown();
+        }
+        if silent.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        take_turn(&mut connection, &credit, &endpoint, context)
+    })
+    .await
+}
+
+/// Reads and writes frames, and starts a task for each new stream.
+fn take_turn(
+    connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
+    credit: &ReadCredit,
+    endpoint: &Arc<Endpoint>,
+    context: &mut Context<'_>,
+) -> Poll<Result<(), h2::Error>> {
+    credit.fetch_min(TURN_BYTES, Ordering::Relaxed);
+    for _ in 0..TURN_STREAMS {
+        let Poll::Ready(accepted) = connection.poll_accept(context) else {
+            // The credit is renewed only now that all streams that were read are accepted.
+            if credit.swap(TURN_BYTES, Ordering::Relaxed) == 0 {
+                break;
+            }
+            return Poll::Pending;
+        };
+        let Some((request, mut respond)) = accepted.transpose()? else {
+            return Poll::Ready(Ok(()));
+        };
+        match Call::begin(&endpoint.connection, request.headers()) {
+            Some(call) => {
+                drop(tokio::spawn(serve_stream(Arc::clone(endpoint), call, request, respond)))
+            }
+            // The client may have reset the stream.
+            None => drop(respond.send_response(rejection(&request).map(drop), true)),
+        }
+    }
+    context.waker().wake_by_ref();
+    Poll::Pending
+}
+
+/// Pings a client that has sent nothing for the keepalive interval. Returns if it does not respond.
+async fn until_silent(mut pings: PingPong, connection: &ClientConnection, options: &Options) {
+    /// How often per interval the traffic is checked.
+    const CHECKS: u32 = 4;
+    let (mut received, mut silent_checks) = (connection.received.get(), 0);
+    while !options.keepalive_interval.is_zero() {
+        sleep(options.keepalive_interval / CHECKS).await;
+        let before = std::mem::replace(&mut received, connection.received.get());
+        silent_checks = if received == before { silent_checks + 1 } else { 0 };
+        if silent_checks >= CHECKS {
+            match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
+                Ok(Ok(_)) => (received, silent_checks) = (connection.received.get(), 0),
+                // The connection reports why it is broken.
+                Ok(Err(_)) => break,
+                Err(_) => return,
+            }
+        }
+    }
+    pending().await
+}
+
+async fn serve_stream(
+    endpoint: Arc<Endpoint>,
+    call: Arc<Call>,
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Chunk>,
+) {
+    let is_grpc = go_grpc::is_call(&request);
+    let (head, frames) = request.into_parts();
+    let (body, mut receiver) = poll_once(|context| Receiver::start(frames, &call, context)).await;
+    let mut serving = pin!(async {
+        let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
+        let response = poll_fn(|context| match response.as_mut().poll(context) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Pending => respond.poll_reset(context).map(|_| None),
+        });
+        let (mut head, body) = response.await?.into_parts();
+        if !is_grpc {
+            add_http_headers(&mut head.headers, &body);
+        }
+        let is_empty = body.is_end_stream();
+        let mut stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
+        if !is_empty && send_body(body, &mut stream, &call).await.is_none() {
+            // gRPC clients report this as `Internal`, after which etcd's client resumes its watches.
+            stream.send_reset(Reason::INTERNAL_ERROR);
+        }
+        Some(())
+    });
+    poll_fn(|context| {
+        if let Some(receiver) = &mut receiver {
+            receiver.poll(&call, context);
+        }
+        serving.as_mut().poll(context)
+    })
+    .await;
+}
+
+async fn poll_once<T>(poll: impl FnOnce(&mut Context<'_>) -> T) -> T {
+    let mut poll = Some(poll);
+    poll_fn(|context| Poll::Ready(poll.take().expect("the future is ready at once")(context))).await
+}
+
+fn add_http_headers(headers: &mut http::HeaderMap, body: &Body) {
+    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
+        headers.entry(header::CONTENT_LENGTH).or_insert(length.into());
+    }
+    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+        headers.insert(header::DATE, date);
+    }
+}
+
+/// Sends a body, and waits until it is written. Returns `None` if the stream must be reset.
+async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Call>) -> Option<()> {
+    loop {
+        let frame = poll_fn(|context| match Pin::new(&mut body).poll_frame(context) {
+            Poll::Ready(frame) => Poll::Ready(frame.transpose().ok()),
+            Poll::Pending => stream.poll_reset(context).map(|_| None),
+        });
+        let (data, is_last) = match frame.await?.map(|frame| frame.into_data()) {
+            Some(Ok(data)) => (data, body.is_end_stream()),
+            Some(Err(trailers)) => {
+                break stream.send_trailers(trailers.into_trailers().ok()?).ok()?;
+            }
+            None => (Bytes::new(), true),
+        };
+        stream.send_data(call.chunk(data)?, is_last).ok()?;
+        if is_last {
+            break;
+        }
+        // A short call has one message, and its trailers share the write.
+        if call.is_long_lived() {
+            until_written(stream, call).await?;
+        }
+    }
+    drop(body);
+    until_written(stream, call).await
+}
+
+/// Waits until little of the response is unsent. Returns `None` if the client has stalled or left.
+async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()> {
+    let (connection, mut stall) = (&call.connection, Stall::default());
+    poll_fn(|context| {
+        if call.unsent.get() > SMALL_BYTES {
+            call.chunk_sent.register(context.waker());
+        }
+        if call.unsent.get() <= SMALL_BYTES {
+            return Poll::Ready(Some(()));
+        }
+        let others_wait = || connection.accounts.responses.blocks_a_request();
+        if stall.poll(context, [call.sent.get(), connection.sent.get()], others_wait) {
+            connection.clients.stalled.add(1);
+            return Poll::Ready(None);
+        }
+        stream.poll_reset(context).map(|_| None)
+    })
+    .await
+}
+
+/// Takes the frames of a request from `h2` as they arrive, and queues their bytes for the service.
+struct Receiver {
+    frames: RecvStream,
+    queue: Arc<Mutex<Queue>>,
+    has_ended: bool,
+}
+
+#[derive(Default)]
+struct Queue {
+    data: Vec<u8>,
+    memory: Permit,
+    /// How the request has ended.
+    end: Option<Result<(), Status>>,
+    reader: Option<Waker>,
+}
+
+/// Bytes of a request that the service has taken. The client may send more once they are dropped, so
+/// a request that waits holds at most one window.
+struct Taken {
+    data: Vec<u8>,
+    window: FlowControl,
+    _memory: Permit,
+}
+
+impl AsRef<[u8]> for Taken {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        // This fails only if the stream is closed.
+        let _ = self.window.release_capacity(self.data.len());
+    }
+}
+
+impl Receiver {
+    /// Returns the body for the service. Most requests are small and complete by now, and need no
+    /// receiver.
+    fn start(
+        mut frames: RecvStream,
+        call: &Call,
+        context: &mut Context<'_>,
+    ) -> (Body, Option<Receiver>) {
+        let first = frames.poll_data(context);
+        let first = match first {
+            Poll::Ready(None) => return (Body::empty(), None),
+            Poll::Ready(Some(Ok(data)))
+                if frames.is_end_stream() && data.len() as u64 <= SMALL_BYTES =>
+            {
+                let _ = frames.flow_control().release_capacity(data.len());
+                return (data.into(), None);
+            }
+            first => first,
+        };
+        let queue = Arc::<Mutex<Queue>>::default();
+        if let Poll::Ready(first) = first {
+            lock(&queue).push(first, call);
+        }
+        let window = frames.flow_control().clone();
+        let receiver = Receiver { frames, queue: Arc::clone(&queue), has_ended: false };
+        let body = stream::poll_fn(move |context| {
+            let mut queue = lock(&queue);
+            if queue.data.is_empty() {
+                queue.reader = Some(context.waker().clone());
+                let end = ready!(queue.end.clone().map_or(Poll::Pending, Poll::Ready));
+                return Poll::Ready(end.err().map(Err));
+            }
+            let (data, _memory) = (take(&mut queue.data), take(&mut queue.memory));
+            Poll::Ready(Some(Ok(Bytes::from_owner(Taken {
+                data,
+                window: window.clone(),
+                _memory,
+            }))))
+        });
+        (Body::from_stream(body), Some(receiver))
+    }
+
+    fn poll(&mut self, call: &Call, context: &mut Context<'_>) {
+        let (mut queue, mut has_more) = (lock(&self.queue), false);
+        while !self.has_ended
+            && let Poll::Ready(frame) = self.frames.poll_data(context)
+        {
+            self.has_ended = !matches!(frame, Some(Ok(_)));
+            queue.push(frame, call);
+            has_more = true;
+        }
+        // The reader is usually this task, which polls it next.
+        let reader = queue.reader.take_if(|reader| has_more && !reader.will_wake(context.waker()));
+        drop(queue);
+        reader.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Queue {
+    fn push(&mut self, frame: Option<Result<Bytes, h2::Error>>, call: &Call) {
+        let end = match frame {
+            _ if self.end.is_some() => return,
+            None => Ok(()),
+            Some(Err(_)) => Err(Status::cancelled("the client has reset the stream")),
+            Some(Ok(data)) => {
+                // Grow by a quarter, since the capacity is charged.
+                if data.len() > self.data.capacity() - self.data.len() {
+                    self.data.reserve_exact(data.len().max(self.data.len() / 4));
+                }
+                self.data.extend_from_slice(&data);
+                let bytes = self.data.capacity() as u64;
+                if bytes > SMALL_BYTES && self.memory.amount() == 0 {
+                    self.memory = call.connection.accounts.calls.empty_permit();
+                }
+                if self.data.len() > call.max_buffered.load(Ordering::Relaxed) {
+                    Err(status::too_large_without_user())
+                } else if bytes > SMALL_BYTES && !self.memory.try_resize(bytes) {
+                    Err(call.reject())
+                } else {
+                    return;
+                }
+            }
+        };
+        if end.is_err() {
+            (self.data, self.memory) = Default::default();
+        }
+        self.end = Some(end);
+    }
+}

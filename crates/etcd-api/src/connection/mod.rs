@@ -1,0 +1,217 @@
+//! Client connections, over HTTP/1 or HTTP/2.
+//!
+//! Each connection has its own accounts with the memory budget, and starts a [`Call`] for every
+//! request, whatever its path. Timeouts keep a slow, silent or disconnected client from holding
+//! resources forever.
+
+mod http2;
+mod socket;
+mod stream;
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::{BoxError, Router};
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_service::server::Pools;
+use raft_net::listener::{Connection, has_data, remote_address, socket_of};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
+use tower_service::Service as _;
+
+use crate::access::OverTls;
+use crate::auth::Remote;
+use crate::call::Call;
+use crate::clients::ClientConnection;
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::{go_grpc, pages, status};
+use socket::Socket;
+use stream::ClientStream;
+
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in bytes.
+const HTTP1_BUFFER_BYTES: usize = 64 << 10;
+
+/// Handles the connections of one socket.
+#[derive(Clone)]
+pub struct ConnectionHandler {
+    pub router: Router,
+    pub options: Arc<Options>,
+    pub pools: Arc<Pools>,
+    pub metrics: Arc<Metrics>,
+    /// After this is cancelled, only open requests are completed.
+    pub stop: CancellationToken,
+}
+
+/// Passes the requests of one connection to the router.
+#[derive(Clone)]
+struct Endpoint {
+    router: Router,
+    connection: Arc<ClientConnection>,
+    remote: Remote,
+    is_tls: bool,
+}
+
+impl ConnectionHandler {
+    /// Serves a connection until it ends.
+    pub async fn serve(self, stream: Connection) {
+        let started = tokio::select! {
+            started = timeout(self.options.head_timeout, self.start(stream)) => started,
+            () = self.stop.cancelled() => return,
+        };
+        // The client disconnected, or did not say in time which protocol it speaks.
+        let Ok(Some((socket, endpoint, is_http2))) = started else { return };
+        let credit = socket.credit();
+        let (alive, closed) = oneshot::channel();
+        let stream = ClientStream::new(socket, self.options.keepalive_min_time).signal_end(alive);
+        let ended = match is_http2 {
+            true => http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from),
+            false => Box::pin(self.serve_http1(stream, endpoint)).await.map_err(BoxError::from),
+        };
+        if let Err(error) = ended {
+            self.metrics.count_broken_connection();
+            tracing::debug!(error, "connection broken");
+        }
+        // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
+        let _ = closed.await;
+    }
+
+    /// Waits for the first bytes. Also returns whether they are those of HTTP/2.
+    async fn start(&self, mut stream: Connection) -> Option<(Socket<Connection>, Endpoint, bool)> {
+        if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
+            return None;
+        }
+        let is_tls = matches!(stream, Either::Right(_));
+        let user = match &stream {
+            Either::Right(stream) if self.options.has_cert_users => {
+                stream.common_name().map(Arc::from)
+            }
+            _ => None,
+        };
+        let remote = Remote { address: remote_address(socket_of(&stream)), user };
+        let (clients, accounts) = (self.metrics.clients(), self.pools.accounts());
+        let connection = clients.open(remote.address, accounts, self.options.slow_requests);
+        let mut socket = Socket::new(stream, Arc::clone(&connection));
+        let is_http2 = socket.read_preface().await.ok()?;
+        Some((
+            socket,
+            Endpoint { router: self.router.clone(), connection, remote, is_tls },
+            is_http2,
+        ))
+    }
+
+    async fn serve_http1(
+        &self,
+        stream: ClientStream<Socket<Connection>>,
+        endpoint: Endpoint,
+    ) -> hyper::Result<()> {
+        let service = service_fn(move |request: Request<Incoming>| {
+            let endpoint = endpoint.clone();
+            async move {
+                let Some(call) = Call::begin(&endpoint.connection, request.headers()) else {
+                    return Ok::<_, Infallible>(rejection(&request));
+                };
+                let response = endpoint.respond(request.map(Body::new), &call).await;
+                Ok(response.map(|inner| Body::new(Http1Body { inner, call })))
+            }
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(self.options.head_timeout)
+            .max_buf_size(HTTP1_BUFFER_BYTES)
+            // As in etcd, since some clients compare header names case-sensitively.
+            .title_case_headers(true)
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades();
+        let mut connection = pin!(connection);
+        tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = self.stop.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    }
+}
+
+impl Endpoint {
+    async fn respond(&self, mut request: Request<Body>, call: &Arc<Call>) -> Response<Body> {
+        let extensions = request.extensions_mut();
+        extensions.insert(Arc::clone(call));
+        extensions.insert(self.remote.clone());
+        if self.is_tls {
+            extensions.insert(OverTls);
+        }
+        let Ok(response) = self.router.clone().call(request).await;
+        call.end_request();
+        response
+    }
+}
+
+/// The response to a request for whose call there is no memory.
+fn rejection<B>(request: &Request<B>) -> Response<Body> {
+    let status = status::too_many_requests();
+    match go_grpc::is_call(request) {
+        true => status.into_http(),
+        false => pages::failure(StatusCode::TOO_MANY_REQUESTS, status.message()),
+    }
+}
+
+/// A body whose bytes keep their permits until hyper has written them.
+struct Http1Body {
+    inner: Body,
+    call: Arc<Call>,
+}
+
+impl http_body::Body for Http1Body {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        Poll::Ready(frame.map(|frame| match frame?.into_data() {
+            Ok(data) => {
+                let chunk = self.call.chunk(data).ok_or_else(status::too_many_requests)?;
+                Ok(Frame::data(Bytes::from_owner(chunk)))
+            }
+            Err(trailers) => Ok(trailers),
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+fn enable_keepalive(connection: &Connection) -> io::Result<()> {
+    use rustix::net::sockopt;
+    if let Either::Left(stream) = socket_of(connection) {
+        sockopt::set_socket_keepalive(stream, true)?;
+        sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE)?;
+        sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE)?;
+    }
+    Ok(())
+}

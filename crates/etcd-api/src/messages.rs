@@ -1,0 +1,296 @@
+//! The bodies of calls: requests are read within the memory budget and the time limits, and streams
+//! of responses are encoded without keeping a buffer.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::stream::Fuse;
+use futures_util::{Stream, StreamExt as _, stream};
+use http::HeaderMap;
+use http_body::Frame;
+use kv_service::server::SMALL_BYTES;
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tokio::time::{Sleep, sleep};
+use tonic::codegen::BoxStream;
+use tonic::{Response, Status};
+
+use crate::call::{Call, Stall, convert};
+use crate::clients::lock;
+use crate::metrics::ClientBytes;
+use crate::status;
+
+/// A gRPC message starts with a flag and its length.
+pub const PREFIX_BYTES: usize = 5;
+
+/// The memory for each decoded comparison or step of a transaction, in bytes. Its encoding may have
+/// only two.
+pub const STEP_BYTES: u64 = 384;
+
+/// Small messages of a stream are sent together, up to this many bytes.
+const BATCH_BYTES: usize = 32 << 10;
+
+/// The bytes of a request. Reading fails if a message arrives too slowly.
+pub struct Incoming {
+    pub call: Arc<Call>,
+    body: Fuse<BodyDataStream>,
+    timeout: Duration,
+    received: u64,
+    /// The time limits of the current message, from when it was first waited for.
+    limits: Option<(Pin<Box<Sleep>>, Stall)>,
+    has_restarted: bool,
+}
+
+impl Incoming {
+    /// `timeout` is how long the client may take to send a message.
+    pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> Incoming {
+        Incoming {
+            call,
+            body: body.into_data_stream().fuse(),
+            timeout,
+            received: 0,
+            limits: None,
+            has_restarted: false,
+        }
+    }
+
+    /// Restarts the time limits: for the next message, or after the server has made the client wait. A
+    /// short call has only one message, so this happens once.
+    pub fn restart(&mut self) {
+        if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
+            self.limits = None;
+        }
+    }
+
+    /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
+    pub async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, Status> {
+        poll_fn(|context| {
+            let Incoming { call, body, timeout, received, limits, .. } = self;
+            if let Poll::Ready(data) = body.poll_next_unpin(context) {
+                let data =
+                    data.transpose().map_err(|error| Status::from_error(error.into_inner()))?;
+                *received += data.as_ref().map_or(0, Bytes::len) as u64;
+                return Poll::Ready(Ok(data));
+            }
+            if has_begun || !call.is_long_lived() {
+                let new = || (Box::pin(sleep(*timeout)), Stall::default());
+                let (deadline, stall) = limits.get_or_insert_with(new);
+                let moved = [*received, call.connection.received.get()];
+                let is_stalled = stall.poll(context, moved, || call.blocks_a_request());
+                call.connection.clients.stalled.add(is_stalled.into());
+                if is_stalled || deadline.as_mut().poll(context).is_ready() {
+                    return Poll::Ready(Err(status::sent_too_slowly()));
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+/// Passes the gRPC messages of a request on one at a time, each once there is memory for it.
+pub struct Requests {
+    pub incoming: Incoming,
+    /// What has been received and not passed on.
+    pub buffer: Bytes,
+    /// The service rejects a longer message by its prefix.
+    pub message_bytes: usize,
+    /// How many more bytes an anonymous caller may send.
+    pub anonymous_bytes: Option<usize>,
+    pub is_txn: bool,
+    pub traffic: Arc<ClientBytes>,
+}
+
+impl Requests {
+    /// The body for the service.
+    pub fn into_body(self) -> Body {
+        Body::from_stream(stream::try_unfold(self, async |mut requests| {
+            let message = requests.next().await?;
+            Ok::<_, Status>((!message.is_empty()).then_some((message, requests)))
+        }))
+    }
+
+    /// The next message with its prefix, or what is left at the end of the body.
+    async fn next(&mut self) -> Result<Bytes, Status> {
+        self.fill(PREFIX_BYTES).await?;
+        let length = self.buffer.get(1..PREFIX_BYTES).and_then(|length| length.try_into().ok());
+        let length = length.map(|length| u32::from_be_bytes(length) as usize);
+        let length =
+            PREFIX_BYTES + length.filter(|length| *length <= self.message_bytes).unwrap_or(0);
+        if let Some(left) = &mut self.anonymous_bytes {
+            let length = if self.buffer.is_empty() { 0 } else { length };
+            *left = left.checked_sub(length).ok_or_else(status::too_large_without_user)?;
+        }
+        // The message and one copy exist at a time: while it is decoded, and in the log entry.
+        let (call, bytes) = (Arc::clone(&self.incoming.call), 2 * length as u64);
+        if bytes > SMALL_BYTES {
+            call.reserve_request(bytes).await?;
+            self.incoming.restart();
+        }
+        self.fill(length).await?;
+        let message = self.buffer.split_to(length.min(self.buffer.len()));
+        if self.is_txn
+            && let Some(txn) = message.get(PREFIX_BYTES..)
+        {
+            call.reserve_decoded(bytes, txn_items(txn, 0) * STEP_BYTES).await?;
+        }
+        if call.is_long_lived() {
+            self.incoming.restart();
+        }
+        call.describe(|summary| summary.request_bytes += message.len() as u64);
+        self.traffic.received.fetch_add(message.len() as u64, Ordering::Relaxed);
+        Ok(message)
+    }
+
+    /// Reads until the buffer has this many bytes, or the body has ended.
+    async fn fill(&mut self, length: usize) -> Result<(), Status> {
+        if self.buffer.is_empty() {
+            // Even an empty slice keeps its allocation.
+            self.buffer = Bytes::new();
+            self.buffer = self.incoming.next(false).await?.unwrap_or_default();
+        }
+        if self.buffer.is_empty() || self.buffer.len() >= length {
+            return Ok(());
+        }
+        let mut joined = BytesMut::with_capacity(length);
+        joined.put(std::mem::take(&mut self.buffer));
+        while joined.len() < length
+            && let Some(data) = self.incoming.next(true).await?
+        {
+            joined.put(data);
+        }
+        self.buffer = joined.freeze();
+        Ok(())
+    }
+}
+
+/// The number of comparisons and steps in an encoded transaction, as far as it is valid.
+fn txn_items(txn: &[u8], depth: u32) -> u64 {
+    /// The field of a step that holds a nested transaction, and of a transaction's comparisons.
+    const NESTED: u32 = 4;
+    const COMPARE: u32 = 1;
+    /// The decoder rejects a message that is nested more deeply.
+    const MAX_DEPTH: u32 = 50;
+    let item = |(field, item)| {
+        let nested = fields(item).filter(|(inner, _)| field != COMPARE && *inner == NESTED);
+        1 + nested.map(|(_, txn)| txn_items(txn, depth + 1)).sum::<u64>()
+    };
+    if depth > MAX_DEPTH { 0 } else { fields(txn).map(item).sum() }
+}
+
+/// The numbers and contents of a message's length-delimited fields.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !message.is_empty() {
+            let (field, kind) = decode_key(&mut message).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                return Some((field, message.split_off(..length)?));
+            }
+            skip_field(kind, field, &mut message, DecodeContext::default()).ok()?;
+        }
+        None
+    })
+}
+
+/// Responds with a stream of messages that may be large.
+///
+/// tonic would keep a buffer as large as the largest message for as long as the stream is open. So it
+/// gets an empty stream, and [`take_stream`] replaces its body.
+pub fn stream_response<M: Message + 'static>(
+    messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+) -> Response<BoxStream<M>> {
+    let body = Responses { messages: Some(messages.boxed()), status: None };
+    let mut response = Response::new(stream::empty().boxed());
+    let body = StreamBody(Arc::new(Mutex::new(tonic::body::Body::new(body))));
+    response.extensions_mut().insert(body);
+    response
+}
+
+/// Puts the body of a [`stream_response`] in its place.
+pub fn take_stream(response: &mut http::Response<tonic::body::Body>) {
+    if let Some(StreamBody(body)) = response.extensions_mut().remove() {
+        std::mem::swap(response.body_mut(), &mut lock(&body));
+    }
+}
+
+#[derive(Clone)]
+struct StreamBody(Arc<Mutex<tonic::body::Body>>);
+
+struct Responses<M> {
+    /// `None` once the stream has ended.
+    messages: Option<BoxStream<M>>,
+    /// How it has ended, until that is sent.
+    status: Option<Status>,
+}
+
+impl<M: Message> http_body::Body for Responses<M> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut batch = BytesMut::new();
+        while batch.len() < BATCH_BYTES
+            && let Some(messages) = &mut self.messages
+            && let Poll::Ready(next) = messages.poll_next_unpin(context)
+        {
+            let status = match next {
+                Some(Ok(message)) => encode(message, &mut batch).err(),
+                Some(Err(status)) => Some(status),
+                None => Some(Status::ok("")),
+            };
+            if status.is_some() {
+                (self.messages, self.status) = (None, status);
+            }
+        }
+        if !batch.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(batch.freeze()))));
+        }
+        if self.messages.is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.status.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+        }))
+    }
+}
+
+fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
+    let bytes = message.encoded_len();
+    let length = i32::try_from(bytes).map_err(|_| status::too_large_for_grpc())?;
+    convert(bytes as u64, move || {
+        out.reserve(PREFIX_BYTES + bytes);
+        out.put_u8(0);
+        out.put_i32(length);
+        message.encode_raw(out);
+    });
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::etcdserverpb::request_op::Request;
+    use proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
+
+    use super::*;
+
+    #[test]
+    fn the_items_of_nested_transactions_are_counted() {
+        let inner = TxnRequest { compare: vec![Compare::default(); 3], ..TxnRequest::default() };
+        let nested = RequestOp { request: Some(Request::RequestTxn(inner.clone())) };
+        let txn =
+            TxnRequest { success: vec![nested; 2], failure: vec![RequestOp::default()], ..inner };
+        assert_eq!(txn_items(&txn.encode_to_vec(), 0), 3 + 2 * (1 + 3) + 1);
+        assert_eq!(txn_items(&[0x12, 0x00, 0x12, 0x7f], 0), 1, "the second step is cut off");
+    }
+}

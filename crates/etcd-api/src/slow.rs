@@ -1,0 +1,145 @@
+//! Logs slow requests with etcd's two messages, and says who sent them.
+
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_service::server::SMALL_BYTES;
+use kv_statemachine::KeyRange;
+
+/// At most this many lines per message are logged in each interval, and one per client. So a single
+/// client cannot hide the others.
+const LINES: usize = 10;
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A longer key or user name is cut off, in bytes.
+const MAX_TEXT_BYTES: usize = 1024;
+
+/// When a request counts as slow. The defaults are those of etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    /// For reading from the state or applying to it, without the time in queues.
+    pub apply: Duration,
+    /// For a whole unary call, until its response is ready.
+    pub unary: Duration,
+}
+
+impl Default for Thresholds {
+    fn default() -> Thresholds {
+        Thresholds { apply: Duration::from_millis(100), unary: Duration::from_millis(300) }
+    }
+}
+
+/// What is known about a request that has ended. Values are never logged.
+#[derive(Debug, Default)]
+pub struct Summary {
+    pub user: String,
+    /// The keys; for a transaction, those of its first comparison or step.
+    pub keys: Option<KeyRange>,
+    pub request_bytes: u64,
+    pub response_bytes: u64,
+    /// See [`Thresholds::apply`].
+    pub applied_in: Duration,
+}
+
+impl Summary {
+    /// Records the keys, without keeping a large request in memory.
+    pub fn set_keys(&mut self, keys: &KeyRange) {
+        let copy = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_TEXT_BYTES + 1)]);
+        self.keys = Some(match self.request_bytes <= SMALL_BYTES {
+            true => keys.clone(),
+            false => KeyRange { key: copy(&keys.key), range_end: copy(&keys.range_end) },
+        });
+    }
+}
+
+/// The rate limits of both messages.
+#[derive(Debug, Default)]
+pub struct SlowLog([Mutex<Window>; 2]);
+
+#[derive(Debug, Default)]
+struct Window {
+    began: Option<Instant>,
+    logged: Vec<Option<SocketAddr>>,
+    /// The lines that were left out since the last one.
+    suppressed: u64,
+}
+
+impl SlowLog {
+    /// Logs a request that took `total`, if it was slow.
+    pub fn record(
+        &self,
+        thresholds: Thresholds,
+        remote: Option<SocketAddr>,
+        method: &str,
+        total: Duration,
+        summary: &Summary,
+    ) {
+        let checks = [
+            ("apply request took too long", summary.applied_in, thresholds.apply),
+            ("request stats", total, thresholds.unary),
+        ];
+        for ((message, took, expected), window) in checks.into_iter().zip(&self.0) {
+            let window = || window.lock().unwrap_or_else(PoisonError::into_inner);
+            if took > expected
+                && let Some(suppressed) = window().admit(Instant::now(), remote)
+            {
+                let (key, range_end) = summary
+                    .keys
+                    .as_ref()
+                    .map(|keys| (shorten(&keys.key), shorten(&keys.range_end)))
+                    .unzip();
+                tracing::warn!(
+                    ?took,
+                    "expected-duration" = ?expected,
+                    remote = remote.map_or_else(|| "unix".to_owned(), |it| it.to_string()),
+                    user = shorten(summary.user.as_bytes()),
+                    method,
+                    key,
+                    range_end,
+                    request_bytes = summary.request_bytes,
+                    response_bytes = summary.response_bytes,
+                    suppressed,
+                    "{message}"
+                );
+            }
+        }
+    }
+}
+
+impl Window {
+    /// Returns the number of suppressed lines if this one may be logged.
+    fn admit(&mut self, now: Instant, remote: Option<SocketAddr>) -> Option<u64> {
+        if self.began.is_none_or(|began| now - began >= INTERVAL) {
+            (self.began, self.logged) = (Some(now), Vec::new());
+        }
+        if self.logged.len() == LINES || self.logged.contains(&remote) {
+            self.suppressed += 1;
+            return None;
+        }
+        self.logged.push(remote);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+/// Bytes from a client as text for a log.
+pub fn shorten(text: &[u8]) -> String {
+    let (shown, rest) = text.split_at(text.len().min(MAX_TEXT_BYTES));
+    format!("{}{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_from_one_client_does_not_hide_the_others() {
+        let (mut window, now) = (Window::default(), Instant::now());
+        let client = |port| Some(SocketAddr::from(([10, 0, 0, 1], port)));
+        assert_eq!((0..100).filter_map(|_| window.admit(now, client(0))).count(), 1);
+        assert_eq!(window.admit(now, client(1)), Some(99));
+        assert_eq!((2..100).filter_map(|port| window.admit(now, client(port))).count(), LINES - 2);
+        assert_eq!(window.admit(now + INTERVAL, client(0)), Some(90));
+    }
+}

@@ -1,0 +1,233 @@
+//! Reads, within the client's share of the threads and of the memory for responses.
+//!
+//! The size of a read is not known in advance, and no thread may wait for memory. So a read takes up
+//! to three kinds of attempts:
+//!
+//! ```text
+//!   on a thread for quick reads ── has read too much ──▶ on a thread for long reads
+//!                 │                                                │
+//!                 └──── no memory for the next key ◀───────────────┘
+//!                       release everything, wait for twice as much, and start again
+//! ```
+//!
+//! Small reads therefore never queue behind large ones. The latest version of a single key is read
+//! on the caller's own task.
+
+use std::time::{Duration, Instant};
+
+use budget::{Meter, Permit};
+use bytes::Bytes;
+use kv_statemachine::auth::{Access, Need};
+use kv_statemachine::{
+    HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
+};
+use raft_core::Index;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Client, Consistency};
+use crate::error::Error;
+use crate::memory::SMALL_BYTES;
+
+/// A quick read is aborted after this many bytes of rows.
+const QUICK_READ_BYTES: u64 = 512 << 10;
+
+/// A response, with what a server needs to know about it.
+#[derive(Debug)]
+pub struct Served<T> {
+    /// The response.
+    pub response: T,
+    /// Covers the response and its copies. Keep it until the response is sent.
+    pub memory: Permit,
+    /// How long reading or applying took, without the time in queues. Zero for a single key.
+    pub took: Duration,
+}
+
+impl<T> Served<T> {
+    /// Converts the response.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Served<U> {
+        Served { response: convert(self.response), memory: self.memory, took: self.took }
+    }
+}
+
+/// Reads.
+impl Client {
+    /// Reads a key, linearizably.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
+        let request = RangeRequest::of(KeyRange::single(key));
+        Ok(self.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
+    }
+
+    /// Reads a range of keys.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ReadTooLarge`] if the keys can never fit in the memory for responses; see [`Error`].
+    pub async fn range(
+        &self,
+        request: RangeRequest,
+        consistency: Consistency,
+    ) -> Result<RangeResponse, Error> {
+        Ok(self.serve_range(request, consistency).await?.response)
+    }
+
+    /// Like [`Client::range`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    pub async fn serve_range(
+        &self,
+        request: RangeRequest,
+        consistency: Consistency,
+    ) -> Result<Served<RangeResponse>, Error> {
+        check_range(&request)?;
+        if consistency == Consistency::Linearizable {
+            self.inner.handle.read_index().await?;
+        }
+        let needs = [Need::Keys(Access::Read, request.range.clone())];
+        // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
+        // that serves connections.
+        if request.range.is_single() && request.revision <= 0 {
+            let view = self.inner.reader.view();
+            self.authorize_on(&view, &needs)?;
+            let mut meter = self.meter(self.accounts.responses.empty_permit());
+            let response = view.range_within(&request, &mut meter);
+            if meter.is_covered() {
+                let (response, memory) = (response?, meter.finish());
+                return Ok(Served { response, memory, took: Duration::ZERO });
+            }
+        }
+        let read = move |view: &KvView, meter: &mut Meter| Ok(view.range_within(&request, meter)?);
+        Box::pin(self.read_authorized(needs.into(), read)).await
+    }
+
+    /// The etcd hash of all versions up to a revision; 0 means the latest revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
+        self.authorize_root("").await?;
+        self.hash_view(self.inner.reader.view(), revision).await
+    }
+
+    /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
+    /// stops.
+    pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
+        let turn = self.inner.hashing.clone().lock_owned().await;
+        let cancelled = self.inner.stopping.child_token();
+        let _cancels = cancelled.clone().drop_guard();
+        let hash = move || {
+            let _turn = turn;
+            view.hash_kv(revision, &|| cancelled.is_cancelled())
+        };
+        Ok(self.on_read_thread(hash).await??)
+    }
+
+    /// A hash of the whole store, with the index of the last entry that it includes.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn state_hash(&self) -> Result<(Index, StateHash), Error> {
+        self.authorize_root("").await?;
+        self.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
+    }
+
+    /// Reads the latest state on a thread for long reads.
+    ///
+    /// # Errors
+    ///
+    /// The error of `read`, or [`Error::Stopped`].
+    pub async fn read_latest<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let thread = self.accounts.long_reads.acquire(1).await;
+        let view = self.inner.reader.view();
+        let read = move || {
+            let _thread = thread;
+            read(&view)
+        };
+        self.on_read_thread(read).await?
+    }
+
+    /// Returns the state for a read. A linearizable read waits for the read index first.
+    pub(crate) async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
+        if consistency == Consistency::Linearizable {
+            self.inner.handle.read_index().await?;
+        }
+        Ok(self.inner.reader.view())
+    }
+
+    /// Like [`Client::scan`], but authorizes the read against the state that it reads.
+    pub(super) async fn read_authorized<T: Send + 'static>(
+        &self,
+        needs: Vec<Need>,
+        read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Served<T>, Error> {
+        let (client, checked) = (self.clone(), needs.clone());
+        let read = move |view: &KvView, meter: &mut Meter| {
+            client.check_on(view, &checked).and_then(|()| read(view, meter))
+        };
+        let served = self.scan(read).await;
+        let rejection = served.as_ref().err().filter(|error| error.auth().is_some());
+        self.recorded(&needs, "", rejection.cloned().map_or(Ok(()), Err))?;
+        served
+    }
+
+    /// Reads the latest state on a thread, in as many attempts as it takes. `read` must count what
+    /// it keeps in the meter, and return an error as soon as that fails.
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        mut read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Served<T>, Error> {
+        let (mut is_quick, mut bytes) = (true, 0);
+        loop {
+            let accounts = &self.accounts;
+            let mut meter = self.meter(accounts.responses.acquire(bytes).await);
+            let threads = if is_quick { &accounts.quick_reads } else { &accounts.long_reads };
+            let thread = threads.acquire(1).await;
+            let view = self.inner.reader.view();
+            let attempt = move || {
+                let (_thread, began) = (thread, Instant::now());
+                let result = match is_quick {
+                    true => view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter)),
+                    false => Some(read(&view, &mut meter)),
+                };
+                (read, result, meter, began.elapsed())
+            };
+            let (returned, result, meter, took) = self.on_read_thread(attempt).await?;
+            read = returned;
+            let largest = || accounts.responses.largest();
+            match result {
+                None => is_quick = false,
+                Some(result) if meter.is_covered() => {
+                    return Ok(Served { response: result?, memory: meter.finish(), took });
+                }
+                Some(_) if meter.needed() > largest() => {
+                    return Err(Error::ReadTooLarge { limit: largest() / self.copies });
+                }
+                Some(_) => bytes = 2 * meter.needed(),
+            }
+        }
+    }
+
+    /// A meter for a response, which starts with this permit.
+    pub(super) fn meter(&self, permit: Permit) -> Meter {
+        Meter::new(permit, self.copies).with_free(SMALL_BYTES)
+    }
+
+    /// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
+    pub(super) async fn on_read_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let task = AbortOnDropHandle::new(self.inner.read_threads.spawn_blocking(work));
+        task.await.map_err(|_cancelled| Error::Stopped)
+    }
+}

@@ -1,0 +1,443 @@
+//! Renewing and expiring leases: forwarding to the leader, and the leader's part.
+//!
+//! ```text
+//!   any member                             leader
+//!   Renewals ─▶ queue ═══ batches ═══════▶ round of heartbeats ─▶ LeaseKeeper ─▶ back
+//!                                                                      │ on a timer
+//!                                                                      ▼
+//!                                                           proposes expired leases
+//! ```
+//!
+//! Nothing here waits for the state machine or queues behind other requests. The timing rules are in
+//! [`LeaseKeeper`], which the simulator runs too.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use kv_statemachine::auth::{Access, Caller, Need};
+use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
+use kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
+use raft_core::{Position, RoleName, Term, Time};
+use raft_replica::RETRY_BACKOFF;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::{Client, Inner, LeaseTime};
+use crate::calls::{self, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
+use crate::error::Error;
+
+/// The maximum number of lease batches in flight to the leader. Requests that arrive meanwhile
+/// share the next batch.
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
+
+/// A batch waits this fraction of an election timeout for its long leases to be committed. After
+/// that it is answered without them.
+const COMMIT_WAIT_DIVISOR: u32 = 10;
+
+/// How often a node that is not the leader checks whether it has ended.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
+pub struct Leases {
+    keeper: Mutex<LeaseKeeper>,
+    /// The start of the keeper's clock.
+    began: Instant,
+    pub election_timeout: Duration,
+    /// To the task that sends requests to the leader. A caller has one item in it at a time.
+    to_leader: mpsc::UnboundedSender<Waiting>,
+    /// The number of those items.
+    waiting: AtomicUsize,
+    pub renewed: AtomicU64,
+    pub expired: AtomicU64,
+}
+
+/// The requests of one caller, which wait for the leader's replies.
+type Waiting = (Vec<LeaseRequest>, oneshot::Sender<Vec<LeaseReply>>);
+
+/// The requests that wait to be sent to the leader.
+pub type LeaseQueue = mpsc::UnboundedReceiver<Waiting>;
+
+impl Leases {
+    /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
+    pub fn new(election_timeout: Duration) -> (Leases, LeaseQueue) {
+        let (to_leader, queue) = mpsc::unbounded_channel();
+        let leases = Leases {
+            keeper: Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout))),
+            began: Instant::now(),
+            election_timeout,
+            to_leader,
+            waiting: AtomicUsize::new(0),
+            renewed: AtomicU64::new(0),
+            expired: AtomicU64::new(0),
+        };
+        (leases, queue)
+    }
+
+    fn now(&self) -> Time {
+        Time(0).after(self.began.elapsed())
+    }
+}
+
+/// Renews many leases of one client in batches, as a keep-alive stream does.
+/// [`Client::renewals`] returns it.
+pub struct Renewals {
+    client: Client,
+    /// In the order of arrival, with its time.
+    pending: Vec<(LeaseRequest, Instant)>,
+    /// How many of them are left over from the last batch.
+    retries: usize,
+}
+
+impl Client {
+    /// Starts a series of renewals.
+    pub fn renewals(&self) -> Renewals {
+        Renewals { client: self.clone(), pending: Vec::new(), retries: 0 }
+    }
+
+    /// Sends one request to the leader, which may be this node, and retries until it is served.
+    pub(super) async fn lease_request(
+        &self,
+        request: LeaseRequest,
+    ) -> Result<Option<LeaseTime>, Error> {
+        let mut batch = self.renewals();
+        batch.pending.push((request, Instant::now()));
+        loop {
+            if let Some((_, time)) = batch.send().await?.pop() {
+                return Ok(time);
+            }
+        }
+    }
+}
+
+impl Renewals {
+    /// The number of pending renewals.
+    pub fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Whether no renewal is pending.
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Whether the next batch is full. The more clients wait for the leader, the smaller are their
+    /// batches, so that no client's renewal waits long behind those of others.
+    pub fn is_full(&self) -> bool {
+        let clients = 1 + self.client.inner.leases.waiting.load(Ordering::Relaxed);
+        let share = MAX_LEASE_REQUESTS.div_ceil(clients);
+        self.pending.len() >= MAX_LEASE_REQUESTS.min(self.retries + share)
+    }
+
+    /// Adds a lease to the next batch, which must not be full.
+    ///
+    /// # Errors
+    ///
+    /// If the client may not renew this lease.
+    pub async fn add(&mut self, lease: i64) -> Result<(), Error> {
+        self.client.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
+        self.pending.push((LeaseRequest { lease, renews: true }, Instant::now()));
+        Ok(())
+    }
+
+    /// Sends the pending renewals to the leader once. Returns the leases that it has served, in
+    /// order; `None` means that there is no such lease. The others stay pending, so a lease that is
+    /// about to end does not hold up those after it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TimedOut`] if a renewal has been pending for the timeout of a request, or
+    /// [`Error::Stopped`].
+    pub async fn send(&mut self) -> Result<Vec<(i64, Option<LeaseTime>)>, Error> {
+        let (inner, sent) = (&self.client.inner, Instant::now());
+        if self.pending.first().is_some_and(|(_, arrived)| sent - *arrived >= inner.limits.timeout)
+        {
+            return Err(Error::TimedOut);
+        }
+        let (caller, replies) = oneshot::channel();
+        let requests = self.pending.iter().map(|(request, _)| *request).collect();
+        inner.leases.waiting.fetch_add(1, Ordering::Relaxed);
+        inner.leases.to_leader.send((requests, caller)).map_err(|_closed| Error::Stopped)?;
+        let mut replies = replies.await.map_err(|_dropped| Error::Stopped)?.into_iter();
+        // A client counts the TTL from the reply, but the next leader counts it from its election.
+        // So after a late reply, the lease could expire earlier than the client expects.
+        let is_in_time = sent.elapsed() <= inner.leases.election_timeout;
+        let mut served = Vec::new();
+        self.pending.retain(|(request, _)| {
+            let time = match replies.next() {
+                Some(LeaseReply::NotFound) => None,
+                Some(LeaseReply::Remaining { ttl_seconds, remaining }) if is_in_time => {
+                    Some(LeaseTime {
+                        ttl: Duration::from_secs(ttl_seconds.unsigned_abs()),
+                        remaining,
+                    })
+                }
+                _ => return true,
+            };
+            served.push((request.lease, time));
+            false
+        });
+        self.retries = self.pending.len();
+        if served.is_empty() {
+            if inner.replica.has_ended() {
+                return Err(Error::Stopped);
+            }
+            inner.handle.wait_for_leader_change().await;
+        }
+        Ok(served)
+    }
+}
+
+impl Inner {
+    /// The term in which this node is the leader, if it is.
+    pub fn leading_term(&self) -> Option<Term> {
+        let leadership = *self.replica.leadership().borrow();
+        (leadership.role == RoleName::Leader).then_some(leadership.term)
+    }
+
+    /// Serves a batch of lease requests if this node is the leader. One heartbeat round confirms
+    /// the whole batch.
+    pub async fn handle_lease_requests(
+        self: &Arc<Inner>,
+        requests: &[LeaseRequest],
+    ) -> Vec<LeaseReply> {
+        let leases = &self.leases;
+        let Some(call) = self.confirm_leadership(requests).await else {
+            return vec![LeaseReply::Retry; requests.len()];
+        };
+        let (mut replies, long, proposed_at) = self.ask_keeper(call, requests).await;
+        if !long.is_empty() {
+            let logging =
+                self.runtime.spawn(Arc::clone(self).log_renewals(call.term, long, proposed_at));
+            // After a timeout the task goes on, and a retry finds the renewals in the log.
+            let _ = timeout(leases.election_timeout / COMMIT_WAIT_DIVISOR, logging).await;
+            let (again, long, proposed_at) = self.ask_keeper(call, requests).await;
+            self.runtime.spawn(Arc::clone(self).log_renewals(call.term, long, proposed_at));
+            replies = again;
+        }
+        let is_renewed = |(request, reply): &(&LeaseRequest, &LeaseReply)| {
+            request.renews && matches!(reply, LeaseReply::Remaining { .. })
+        };
+        let renewed = requests.iter().zip(&replies).filter(is_renewed).count();
+        leases.renewed.fetch_add(renewed as u64, Ordering::Relaxed);
+        replies
+    }
+
+    /// The first two steps of a renewal; see [`LeaseKeeper`].
+    async fn confirm_leadership(&self, requests: &[LeaseRequest]) -> Option<LeaseCall> {
+        let leases = &self.leases;
+        let renews = requests.iter().filter(|request| request.renews).map(|request| request.lease);
+        let mut keeper = leases.keeper.lock().await;
+        let mut call = keeper.arrive(leases.now(), self.leading_term(), renews)?;
+        drop(keeper);
+        let tail = self.replica.read_log(call.known, leases.election_timeout).await.ok()?;
+        let mut keeper = leases.keeper.lock().await;
+        keeper.read_log(&self.reader.view(), &mut call, tail.read_index, &tail.entries);
+        Some(call)
+    }
+
+    /// Returns the replies, the long leases whose renewal must be proposed, and the time.
+    async fn ask_keeper(
+        &self,
+        call: LeaseCall,
+        requests: &[LeaseRequest],
+    ) -> (Vec<LeaseReply>, Vec<Lease>, Time) {
+        let mut keeper = self.leases.keeper.lock().await;
+        // The view is taken before the time is read. In the other order, a lease could be granted
+        // in between, and its TTL would begin before the grant.
+        let view = self.reader.view();
+        let (now, leading_term, mut long) = (self.leases.now(), self.leading_term(), Vec::new());
+        let serve = |request: &LeaseRequest| {
+            let outcome = match request.renews {
+                true => keeper.renew(now, &view, leading_term, call, request.lease),
+                false => keeper.time_to_live(now, &view, leading_term, call, request.lease),
+            };
+            match outcome {
+                Ok(LeaseResponse::Remaining { lease, remaining }) => {
+                    return LeaseReply::Remaining { ttl_seconds: lease.ttl_seconds, remaining };
+                }
+                Ok(LeaseResponse::NotFound) => return LeaseReply::NotFound,
+                Ok(LeaseResponse::Propose(lease)) => long.push(lease),
+                Ok(LeaseResponse::Retry) => {}
+                Err(error) => {
+                    tracing::warn!(%error, lease = request.lease, "cannot read the lease")
+                }
+            }
+            LeaseReply::Retry
+        };
+        (requests.iter().map(serve).collect(), long, now)
+    }
+
+    /// Commits the renewals of long leases, so that the next leader knows of them.
+    async fn log_renewals(self: Arc<Inner>, term: Term, long: Vec<Lease>, proposed_at: Time) {
+        let renewal =
+            |lease: &Lease| Operation::RenewLease { lease: lease.id, granted_at: lease.granted_at };
+        let committed = self.commit(&long.iter().map(renewal).collect::<Vec<_>>()).await;
+        if committed.is_some_and(|position| position.term == term) {
+            let mut keeper = self.leases.keeper.lock().await;
+            long.iter().for_each(|lease| keeper.logged(term, lease, proposed_at));
+        }
+    }
+
+    /// Commits the leader's own commands, ahead of those of clients. Returns the last position.
+    async fn commit(&self, operations: &[Operation]) -> Option<Position> {
+        operations.first()?;
+        let payloads = operations.iter().map(|it| codec::encode_as(&Caller::Node, it)).collect();
+        let committed = self.replica.commit(codec::FORMAT, payloads, self.limits.timeout).await;
+        committed.inspect_err(|error| tracing::debug!(%error, "lease commands not committed")).ok()
+    }
+}
+
+/// Starts the node's background tasks for leases.
+pub fn run(client: &Client, queue: LeaseQueue) {
+    let runtime = &client.inner.runtime;
+    runtime.spawn(send_to_leader(Arc::clone(&client.inner), queue));
+    runtime.spawn(expire_leases(client.clone()));
+}
+
+/// Sends the requests of all callers to the leader, in batches.
+async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
+    let (mut in_flight, mut next) = (JoinSet::new(), None);
+    loop {
+        while in_flight.len() >= MAX_BATCHES_IN_FLIGHT {
+            in_flight.join_next().await;
+        }
+        if next.is_none() {
+            next = queue.recv().await;
+        }
+        let (mut requests, mut callers) = (Vec::new(), Vec::new());
+        let fits = |requests: &Vec<_>, (more, _): &Waiting| {
+            requests.is_empty() || requests.len() + more.len() <= MAX_LEASE_REQUESTS
+        };
+        while let Some((more, caller)) = next.take_if(|next| fits(&requests, next)) {
+            inner.leases.waiting.fetch_sub(1, Ordering::Relaxed);
+            if !caller.is_closed() {
+                callers.push((more.len(), caller));
+                requests.extend(more);
+            }
+            next = queue.try_recv().ok();
+        }
+        let inner = Arc::clone(&inner);
+        in_flight.spawn(async move {
+            let mut replies = ask_leader(&inner, &requests).await.into_iter();
+            for (count, caller) in callers {
+                // The caller may be gone.
+                let _ = caller.send(replies.by_ref().take(count).collect());
+            }
+        });
+    }
+}
+
+/// Returns no replies if there is no leader.
+async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
+    let leader = inner.replica.leadership().borrow().leader;
+    match (leader, inner.handle.transport.upgrade()) {
+        (Some(leader), _) if leader == inner.handle.member => {
+            inner.handle_lease_requests(requests).await
+        }
+        (Some(leader), Some(transport)) => {
+            calls::forward_leases(&transport, leader, requests, inner.leases.election_timeout).await
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Runs the [`LeaseKeeper`] on a timer until the node has ended, and proposes what it returns.
+async fn expire_leases(client: Client) {
+    let inner = &client.inner;
+    let mut leadership = inner.replica.leadership();
+    while !inner.replica.has_ended() {
+        leadership.mark_unchanged();
+        let due = run_keeper(inner).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the leases, will retry");
+            Vec::new()
+        });
+        let interval = match inner.leading_term() {
+            None => CHECK_INTERVAL,
+            Some(term) => {
+                let keeper = inner.leases.keeper.lock().await;
+                // The keeper begins when the first entry of the term is applied.
+                if keeper.has_begun(term) {
+                    keeper.next_run_in(inner.leases.now())
+                } else {
+                    RETRY_BACKOFF
+                }
+            }
+        };
+        // When the leadership changes, the keeper must run again without waiting for the proposals.
+        tokio::select! {
+            () = propose(&client, due) => {}
+            _ = leadership.changed() => continue,
+        }
+        tokio::select! {
+            () = sleep(interval) => {}
+            _ = leadership.changed() => {}
+        }
+    }
+}
+
+async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
+    // A new leader's first run reads all leases, so it needs a blocking thread. It does not use the
+    // threads for reads, since leases must expire even when those are busy. The lock is acquired on
+    // the thread, so that it is not held while waiting for one.
+    let (runtime, inner) = (&inner.runtime, Arc::clone(inner));
+    let run = move || {
+        let mut keeper = inner.leases.keeper.blocking_lock();
+        let view = inner.reader.view();
+        keeper.run(inner.leases.now(), &view, inner.leading_term())
+    };
+    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new()))?)
+}
+
+/// Proposes expiries and ticks. A later run proposes failed ones again.
+///
+/// This waits until they are applied. Otherwise a stalled state machine would make the keeper
+/// propose the same expiries again and again.
+async fn propose(client: &Client, mut operations: Vec<Operation>) {
+    let inner = &client.inner;
+    operations.retain(|operation| client.admit(operation, 0).is_ok());
+    let Some(position) = inner.commit(&operations).await else { return };
+    while inner.reader.view().applied().index < position.index && !inner.replica.has_ended() {
+        sleep(RETRY_BACKOFF / 10).await;
+    }
+    let view = inner.reader.view();
+    for operation in operations {
+        if let Operation::LeaseTime(LeaseTimeRequest { event, .. }) = operation
+            && let LeaseTimeEvent::Expired { lease, .. } = event
+            && matches!(view.lease(lease), Ok(None))
+        {
+            inner.leases.expired.fetch_add(1, Ordering::Relaxed);
+            tracing::debug!(lease = format!("{lease:x}"), "lease expired");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Handle;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    /// More than the pool has.
+    const READ_THREADS: usize = 100;
+
+    #[tokio::test]
+    async fn leases_expire_while_all_threads_for_reads_are_busy() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        client.ready().await.expect("a single node leads at once");
+        let end = CancellationToken::new();
+        for _ in 0..READ_THREADS {
+            let end = end.clone();
+            let read = move || Handle::current().block_on(end.cancelled());
+            client.inner.read_threads.spawn_blocking(read);
+        }
+        let run = run_keeper(&client.inner);
+        let ran = tokio::time::timeout(Duration::from_secs(10), run).await;
+        assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
+        end.cancel();
+        service.stop().await;
+    }
+}

@@ -1,0 +1,204 @@
+//! The memory budget of a node (docs/adr/0026-one-memory-budget.md).
+//!
+//! One number, the [`MemoryLimit`], sizes a [`Pool`] for each stage that a request passes. Every
+//! client connection has an account with each pool.
+//!
+//! ```text
+//!   calls ─▶ requests ─▶ responses ─▶ proposals      a write
+//!   calls ─▶ requests ─▶ responses ─▶ read threads   a read
+//! ```
+//!
+//! A request holds permits of the pools on the left while it waits for one on the right, never the
+//! other way round. So the pools cannot deadlock. Apply, the Raft worker and the watch hub never
+//! wait for any of them.
+
+use std::fs;
+use std::num::NonZero;
+use std::path::Path;
+
+use budget::{Account, Limits, Pool};
+use raft_driver::DriverLimits;
+
+/// Requests and responses of up to this many bytes need no permit of their own. The permit of their
+/// call covers them.
+pub const SMALL_BYTES: u64 = 4 << 10;
+
+/// A connection that has this many bytes of responses gets no more until it has read some.
+const RESPONSE_SHARE: u64 = 64 << 20;
+
+/// Whatever others do, a connection has room for a keep-alive stream, a watch and a few calls.
+const MIN_CALL_BYTES: u64 = 96 << 10;
+
+/// How much memory the process may use, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryLimit(u64);
+
+impl MemoryLimit {
+    /// The lowest limit, in bytes.
+    pub const MIN_BYTES: u64 = 128 << 20;
+
+    /// A limit of this many bytes, or [`MemoryLimit::MIN_BYTES`] if that is more.
+    pub fn of(bytes: u64) -> MemoryLimit {
+        MemoryLimit(bytes.max(MemoryLimit::MIN_BYTES))
+    }
+
+    /// The limit in bytes.
+    pub fn bytes(self) -> u64 {
+        self.0
+    }
+
+    /// The size of the state's block cache, in bytes, unless that exceeds its default.
+    pub fn cache_bytes(self) -> u64 {
+        self.0 / 8
+    }
+
+    /// The size of one of the state's write buffers, in bytes, unless that exceeds its default. Under
+    /// load there are about eight.
+    pub fn write_buffer_bytes(self) -> u64 {
+        self.0 / 64
+    }
+
+    /// The memory for the buffers of client connections, in bytes.
+    pub fn connection_bytes(self) -> u64 {
+        self.0 / 8
+    }
+}
+
+impl Default for MemoryLimit {
+    /// The lowest limit of the process's cgroup and its ancestors, or else the machine's memory.
+    /// Where neither can be read, as on macOS, it is 4 GiB.
+    fn default() -> MemoryLimit {
+        let read = |path: &Path| fs::read_to_string(path).ok();
+        MemoryLimit::of(system_limit(&read).unwrap_or(4 << 30))
+    }
+}
+
+/// Reads the limit from the files that cgroups(7) and proc_meminfo(5) describe.
+fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+    let machine = read("/proc/meminfo".as_ref())?;
+    let kib = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let mut limit = kib.trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024;
+    for line in read("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
+        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => continue,
+        };
+        // A container may see only its own group, mounted as the root.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let text = read(&Path::new(root).join(group).join(file));
+            limit = limit.min(text.and_then(|text| text.trim().parse().ok()).unwrap_or(limit));
+        }
+    }
+    Some(limit)
+}
+
+/// One value for each resource that clients compete for: a [`Pool`], or an [`Account`] with it.
+#[derive(Clone, Debug)]
+pub struct Resources<T> {
+    /// Bytes of open calls, streams and watchers, and of requests that wait to be read. These may
+    /// stay forever, so nothing waits for this pool: a call for which there is no room is rejected.
+    pub calls: T,
+    /// Bytes of the requests that are being received or served.
+    pub requests: T,
+    /// Bytes of responses, from before they are built until they are sent.
+    pub responses: T,
+    /// Bytes of the writes that are in Raft and not applied yet.
+    pub proposals: T,
+    /// Bytes of the events in the queues of watch streams.
+    pub events: T,
+    /// Threads for the first attempt of a read, which is aborted if it turns out to be large.
+    pub quick_reads: T,
+    /// Threads for large reads.
+    pub long_reads: T,
+}
+
+/// The resources of one node.
+pub type Pools = Resources<Pool>;
+
+/// One client's part of the resources.
+pub type Accounts = Resources<Account>;
+
+impl Pools {
+    /// Divides the memory. The rest is for the state, Raft's log, and applying large deletes.
+    pub fn new(limit: MemoryLimit) -> Pools {
+        let bytes = |capacity: u64, share| Limits {
+            common: capacity - capacity / 8,
+            reserve: capacity / 8,
+            share,
+            minimum: 0,
+        };
+        let threads = |common, share| Pool::new(Limits { common, reserve: 0, share, minimum: 0 });
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get) as u64;
+        let long_reads = cores.clamp(2, 12);
+        let (requests, responses, events) = (limit.0 / 32, limit.0 / 6, limit.0 / 32);
+        // Raft then never rejects a write of this node for overload.
+        let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);
+        Pools {
+            calls: Pool::new(Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 12, u64::MAX) }),
+            requests: Pool::new(bytes(requests, requests / 4)),
+            responses: Pool::new(bytes(responses, (responses / 4).min(RESPONSE_SHARE))),
+            proposals: Pool::new(bytes(proposals, proposals / 4)),
+            events: Pool::new(bytes(events, events / 4)),
+            quick_reads: threads(4, 3),
+            long_reads: threads(long_reads, long_reads - 1),
+        }
+    }
+
+    /// Opens the accounts of a new client.
+    pub fn accounts(&self) -> Accounts {
+        Accounts {
+            calls: self.calls.account(),
+            requests: self.requests.account(),
+            responses: self.responses.account(),
+            proposals: self.proposals.account(),
+            events: self.events.account(),
+            quick_reads: self.quick_reads.account(),
+            long_reads: self.long_reads.account(),
+        }
+    }
+}
+
+impl<T> Resources<T> {
+    /// The resources that are measured in bytes, by name.
+    pub fn memory(&self) -> [(&'static str, &T); 5] {
+        let Resources { calls, requests, responses, proposals, events, .. } = self;
+        [
+            ("calls", calls),
+            ("requests", requests),
+            ("responses", responses),
+            ("proposals", proposals),
+            ("events", events),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit_with(files: &[(&str, &str)]) -> Option<u64> {
+        let machine = [("/proc/meminfo", "MemTotal:     1000 kB\nMemFree: 5 kB\n")];
+        system_limit(&|path| {
+            let file = machine.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            file.map(|(_, text)| (*text).to_owned())
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_the_cgroups_counts() {
+        assert_eq!(limit_with(&[]), Some(1_024_000));
+        let nested = [
+            ("/proc/self/cgroup", "0::/pod/container\n"),
+            ("/sys/fs/cgroup/pod/container/memory.max", "max\n"),
+            ("/sys/fs/cgroup/pod/memory.max", "5000\n"),
+            ("/sys/fs/cgroup/memory.max", "7000\n"),
+        ];
+        assert_eq!(limit_with(&nested), Some(5000));
+        let version_1 = [
+            ("/proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/abc\n"),
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n"),
+        ];
+        assert_eq!(limit_with(&version_1), Some(3000));
+    }
+}

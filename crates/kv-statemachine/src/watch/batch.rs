@@ -1,0 +1,222 @@
+//! Reads consecutive revisions, and collects the events of each watcher that they concern. The hub
+//! and the history readers both do this.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use budget::{Meter, Permit};
+use raft_storage::{StateView, StorageError};
+
+use super::index::IntervalTree;
+use super::queue::{Queue, Watcher, wake};
+use super::{Event, EventKind};
+use crate::mvcc::rows::{Change, ChangeKind, ChangeRow, ENDED, Version, changes, written_version};
+use crate::types::response::KeyValue;
+
+/// After this many bytes, a batch ends with the current revision. The key and the values of an event
+/// count once, however many watchers receive it.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// An empty queue accepts this many times its limit, since one revision may have many events.
+const EMPTY_QUEUE_FACTOR: usize = 4;
+
+/// Watchers by the keys that they watch.
+#[derive(Default)]
+pub(super) struct WatcherIndex(IntervalTree<Arc<Watcher>>);
+
+impl WatcherIndex {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn insert(&mut self, watcher: &Arc<Watcher>) {
+        self.0.insert(&watcher.request.range, watcher.number, Arc::clone(watcher));
+    }
+
+    /// Removes a watcher, if it is present.
+    pub fn remove(&mut self, watcher: &Watcher) {
+        self.0.remove(&watcher.request.range, watcher.number);
+    }
+
+    /// Removes all watchers and returns them.
+    pub fn take(&mut self) -> Vec<Arc<Watcher>> {
+        self.0.take()
+    }
+
+    /// The watchers that want a change.
+    fn concerned_by(&self, change: &ChangeRow) -> Vec<&Arc<Watcher>> {
+        let mut found = Vec::new();
+        self.0.containing(&change.key, &mut |watcher| {
+            let is_filtered = match change.kind {
+                ChangeKind::Deleted { .. } => watcher.request.no_delete,
+                ChangeKind::Created | ChangeKind::Updated { .. } => watcher.request.no_put,
+            };
+            if !is_filtered && change.at.main >= watcher.next() && !watcher.has_ended() {
+                found.push(watcher);
+            }
+        });
+        found
+    }
+}
+
+/// What to read.
+pub(super) struct Plan<'a> {
+    pub view: &'a dyn StateView,
+    /// The first revision, which must not be compacted.
+    pub first: i64,
+    /// The last revision, unless the batch is full before.
+    pub last: i64,
+    /// After this many changes, the batch ends with the current revision.
+    pub changes: usize,
+    /// See [`WatchConfig::queue_bytes`](super::WatchConfig::queue_bytes).
+    pub queue_bytes: usize,
+    /// Versions that need not be read, by the change that wrote them.
+    pub known: &'a BTreeMap<Change, &'a Version>,
+}
+
+/// The events of consecutive revisions.
+pub(super) struct EventBatch {
+    /// The last revision.
+    pub through: i64,
+    /// The watchers for whose events there was no room. They get none, and are no longer in the
+    /// index. With each, the size of the permit that was refused if it had the memory to itself.
+    pub skipped: Vec<(Arc<Watcher>, Option<u64>)>,
+    /// By the number of the stream, which keeps the order deterministic.
+    streams: BTreeMap<u64, StreamEvents>,
+}
+
+struct StreamEvents {
+    queue: Arc<Queue>,
+    meter: Meter,
+    /// The bytes that were in the queue before.
+    queued: usize,
+    bytes: usize,
+    /// By the number of the watcher: its events, and their size.
+    watchers: BTreeMap<u64, (Arc<Watcher>, Vec<Event>, usize)>,
+}
+
+impl EventBatch {
+    /// Reads a batch. `memory` returns the permit that a stream's events start with.
+    pub fn read(
+        plan: &Plan<'_>,
+        watchers: &mut WatcherIndex,
+        mut memory: impl FnMut(&Queue) -> Permit,
+    ) -> Result<EventBatch, StorageError> {
+        let mut batch =
+            EventBatch { through: plan.last, skipped: Vec::new(), streams: BTreeMap::new() };
+        let (mut bytes, mut revision) = (0, plan.first);
+        for (examined, change) in
+            changes(plan.view, Change::first_of(plan.first), plan.last).enumerate()
+        {
+            let change = change?;
+            if change.at.main > revision && (examined >= plan.changes || bytes >= BATCH_BYTES) {
+                batch.through = change.at.main - 1;
+                break;
+            }
+            revision = change.at.main;
+            bytes += change.key.len();
+            let concerned = watchers.concerned_by(&change);
+            if concerned.is_empty() {
+                continue;
+            }
+            let with_previous = concerned.iter().any(|watcher| watcher.request.prev_kv);
+            let written = plan.known.get(&change.at).copied();
+            let event = read_event(plan.view, &change, written, with_previous)?;
+            bytes += event.bytes() + concerned.len() * size_of::<Event>();
+            let skipped_before = batch.skipped.len();
+            for watcher in concerned {
+                let queue = &watcher.queue;
+                let new = || StreamEvents::new(queue, memory(queue));
+                let stream = batch.streams.entry(queue.number).or_insert_with(new);
+                let prev_kv = event.prev_kv.clone().filter(|_| watcher.request.prev_kv);
+                let event = Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
+                if let Err(refused) = stream.add(watcher, event, plan.queue_bytes) {
+                    batch.skipped.push((Arc::clone(watcher), refused));
+                }
+            }
+            batch.skipped[skipped_before..]
+                .iter()
+                .for_each(|(watcher, _)| watchers.remove(watcher));
+        }
+        Ok(batch)
+    }
+
+    /// Queues the events, and wakes their streams.
+    pub fn deliver(&mut self) {
+        for StreamEvents { queue, mut meter, watchers, .. } in
+            std::mem::take(&mut self.streams).into_values()
+        {
+            for (watcher, events, bytes) in watchers.into_values() {
+                queue.push_events(&watcher, self.through, events, bytes, meter.split(bytes as u64));
+            }
+            wake(queue.lock());
+        }
+    }
+}
+
+impl StreamEvents {
+    fn new(queue: &Arc<Queue>, permit: Permit) -> StreamEvents {
+        let (meter, queued) = (Meter::new(permit, queue.memory.copies), queue.lock().bytes);
+        StreamEvents {
+            queue: Arc::clone(queue),
+            meter,
+            queued,
+            bytes: 0,
+            watchers: BTreeMap::new(),
+        }
+    }
+
+    /// Adds an event. If there is no room, drops all events of its watcher, which makes room for
+    /// the other watchers.
+    fn add(
+        &mut self,
+        watcher: &Arc<Watcher>,
+        event: Event,
+        limit: usize,
+    ) -> Result<(), Option<u64>> {
+        let new = || (Arc::clone(watcher), Vec::new(), 0);
+        let (_, events, own_bytes) = self.watchers.entry(watcher.number).or_insert_with(new);
+        let bytes = event.bytes();
+        events.push(event);
+        *own_bytes += bytes;
+        self.bytes += bytes;
+        let (own_bytes, is_alone) = (*own_bytes, self.watchers.len() == 1);
+        let has_memory = self.meter.add(bytes as u64);
+        let has_room = match self.queued {
+            0 => is_alone || self.bytes <= EMPTY_QUEUE_FACTOR * limit,
+            queued => queued + self.bytes <= limit,
+        };
+        if has_memory && has_room {
+            return Ok(());
+        }
+        let refused = (is_alone && !has_memory).then_some(self.meter.needed());
+        self.watchers.remove(&watcher.number);
+        self.meter.remove(own_bytes as u64);
+        self.bytes -= own_bytes;
+        Err(refused)
+    }
+}
+
+fn read_event(
+    view: &dyn StateView,
+    change: &ChangeRow,
+    written: Option<&Version>,
+    with_previous: bool,
+) -> Result<Event, StorageError> {
+    let ChangeRow { at, kind, key, .. } = change;
+    let previous = match kind.previous().filter(|_| with_previous) {
+        Some(_) => view.get(ENDED, &at.encode())?,
+        None => None,
+    };
+    let previous = previous.map(|row| Version::decode("ended", &row)).transpose()?;
+    let prev_kv = previous.map(|version| version.to_kv(key));
+    if kind.is_deletion() {
+        let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
+        return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
+    }
+    let kv = match written {
+        Some(version) => version.to_kv(key),
+        None => written_version(view, key, *at)?.0.to_kv(key),
+    };
+    Ok(Event { kind: EventKind::Put, kv, prev_kv })
+}

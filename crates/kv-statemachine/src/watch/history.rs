@@ -1,0 +1,149 @@
+//! Reads older changes for the watchers of a stream that are behind.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+use budget::Permit;
+use raft_storage::StorageError;
+
+use super::WatchUpdate;
+use super::batch::{EventBatch, Plan, WatcherIndex};
+use super::hub::WatchHub;
+use super::queue::{Queue, Watcher, lock, wake};
+
+/// The watchers that a stream's history readers have taken on. Their index is kept between batches.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub watchers: Vec<Arc<Watcher>>,
+    index: WatcherIndex,
+    /// A watcher for whose next events there was no memory, and the size that was refused.
+    refused: Option<(Arc<Watcher>, u64)>,
+}
+
+/// Reads changes for a stream's watchers that are behind. It may block on disk I/O, so it must not
+/// run on a thread that serves connections.
+pub struct HistoryReader {
+    pub(super) hub: Arc<WatchHub>,
+    pub(super) queue: Arc<Queue>,
+    pub(super) backlog: Backlog,
+    /// Where the backlog is returned to, so that the stream can create the next reader.
+    pub(super) home: Arc<Mutex<Option<Backlog>>>,
+}
+
+/// Changes that a [`HistoryReader`] has read.
+pub struct HistoryBatch {
+    reader: HistoryReader,
+    /// `None` if there were no changes to read.
+    batch: Option<EventBatch>,
+    /// The latest revision when the batch was read.
+    latest: i64,
+}
+
+impl HistoryReader {
+    /// The memory that the caller should wait for before it reads, in bytes: more than the last
+    /// batch was refused. If that was already more than `largest`, the watcher ends with
+    /// [`WatchUpdate::TooLarge`].
+    pub fn memory_needed(&mut self, largest: u64) -> u64 {
+        match self.backlog.refused.take() {
+            Some((watcher, bytes)) if bytes > largest => {
+                let update = WatchUpdate::TooLarge { watcher: watcher.id };
+                self.end_watchers(|other| Arc::ptr_eq(other, &watcher).then(|| update.clone()));
+                0
+            }
+            refused => refused.map_or(0, |(_, bytes)| 2 * bytes),
+        }
+    }
+
+    /// Reads the next batch of changes and delivers it; see [`HistoryReader::read`].
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read.
+    pub fn run(self, memory: Permit) -> Result<(), StorageError> {
+        self.read(memory)?.deliver();
+        Ok(())
+    }
+
+    /// Reads the next batch of changes, to be delivered with [`HistoryBatch::deliver`]. `memory`
+    /// grows with the events as far as it can without waiting.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read.
+    pub fn read(mut self, mut memory: Permit) -> Result<HistoryBatch, StorageError> {
+        let view = self.hub.view();
+        let unread = std::mem::take(&mut self.queue.lock().unread);
+        unread.iter().for_each(|watcher| self.backlog.index.insert(watcher));
+        self.backlog.watchers.extend(unread);
+        let compact_revision = view.compact_revision();
+        self.end_watchers(|watcher| {
+            let update = WatchUpdate::Compacted { watcher: watcher.id, compact_revision };
+            (watcher.next() < view.first_complete_revision()).then_some(update)
+        });
+        let (config, latest) = (self.hub.config(), view.revision());
+        let first = self.backlog.watchers.iter().map(|watcher| watcher.next()).min();
+        let batch = first.filter(|first| *first <= latest).map(|first| {
+            let plan = Plan {
+                view: view.view.as_ref(),
+                first,
+                last: latest,
+                changes: config.history_changes,
+                queue_bytes: config.queue_bytes,
+                known: &BTreeMap::new(),
+            };
+            EventBatch::read(&plan, &mut self.backlog.index, |_| std::mem::take(&mut memory))
+        });
+        Ok(HistoryBatch { batch: batch.transpose()?, reader: self, latest })
+    }
+
+    /// Drops the watchers that have ended, and ends those for which there is a last update.
+    fn end_watchers(&mut self, last_update: impl Fn(&Arc<Watcher>) -> Option<WatchUpdate>) {
+        let Backlog { watchers, index, .. } = &mut self.backlog;
+        watchers.retain(|watcher| {
+            match last_update(watcher) {
+                Some(update) => self.queue.push(&mut self.queue.lock(), Some(watcher), update),
+                None if watcher.has_ended() => {}
+                None => return true,
+            }
+            index.remove(watcher);
+            false
+        });
+    }
+}
+
+impl HistoryBatch {
+    /// Delivers the changes. The watchers that now have all changes that existed when the batch was
+    /// read join the hub.
+    pub fn deliver(mut self) {
+        let HistoryReader { hub, queue, backlog, .. } = &mut self.reader;
+        if let Some(mut batch) = self.batch {
+            batch.deliver();
+            // The skipped watchers stay where they are.
+            let before: Vec<i64> =
+                batch.skipped.iter().map(|(watcher, _)| watcher.next()).collect();
+            backlog.watchers.iter().for_each(|watcher| watcher.advance(batch.through + 1));
+            for ((watcher, refused), next) in batch.skipped.into_iter().zip(before) {
+                watcher.next.store(next, Ordering::Relaxed);
+                backlog.index.insert(&watcher);
+                backlog.refused = refused.map(|bytes| (watcher, bytes)).or(backlog.refused.take());
+            }
+            let mut queued = queue.lock();
+            queued.newest = queued.newest.max(batch.through);
+        }
+        let has_caught_up = |watcher: &mut Arc<Watcher>| watcher.next() > self.latest;
+        let mut joining: Vec<_> = backlog.watchers.extract_if(.., has_caught_up).collect();
+        if !joining.is_empty() {
+            joining.iter().for_each(|watcher| backlog.index.remove(watcher));
+            hub.inbox().joining.append(&mut joining);
+            hub.wake();
+        }
+    }
+}
+
+impl Drop for HistoryReader {
+    fn drop(&mut self) {
+        *lock(&self.home) = Some(std::mem::take(&mut self.backlog));
+        wake(self.queue.lock());
+    }
+}

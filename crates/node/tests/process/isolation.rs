@@ -1,0 +1,244 @@
+//! Single cases in which one client could hurt another, on a member with little memory. The test in
+//! `neighbours` tries all methods.
+
+use std::time::{Duration, Instant};
+
+use bench::client::Connection;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use h2::SendStream;
+use h2::client::{ResponseFuture, SendRequest};
+use prost::Message as _;
+use proto::balsa::monitor::v1::MembersRequest;
+use proto::balsa::monitor::v1::monitor_client::MonitorClient;
+use proto::etcdserverpb::range_request::SortTarget;
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use tokio::net::TcpStream;
+use tonic::{Code, Status};
+
+use super::harness::methods::{framed, parse_request, path_of};
+use super::harness::{
+    POLL_INTERVAL, STEP_TIMEOUT, TestCluster, Watches, anonymous_memory, connect,
+};
+
+/// Requests get 8 MiB of this, and responses 42 MiB.
+const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
+
+fn put(key: String, bytes: usize) -> PutRequest {
+    PutRequest { key: key.into(), value: vec![7; bytes].into(), ..PutRequest::default() }
+}
+
+fn list(prefix: &str) -> RangeRequest {
+    let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+/// A member with this many values of 1 MB under `large/`.
+async fn with_large_values(count: usize, flags: &[&str]) -> (TestCluster, Connection) {
+    let cluster = TestCluster::start(1, flags).await;
+    let mut connection = cluster.connection(0);
+    for number in 0..count {
+        connection.put(put(format!("large/{number}"), 1_000_000), STEP_TIMEOUT).await.expect("put");
+    }
+    (cluster, connection)
+}
+
+/// A plain HTTP/2 connection, which reads only what it is told to.
+struct RawClient(SendRequest<Bytes>);
+
+impl RawClient {
+    async fn connect(cluster: &TestCluster) -> RawClient {
+        RawClient::with_window(cluster, 64 << 10).await
+    }
+
+    async fn with_window(cluster: &TestCluster, bytes: u32) -> RawClient {
+        let socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");
+        let (client, connection) = h2::client::Builder::new()
+            .initial_window_size(bytes)
+            .handshake(socket)
+            .await
+            .expect("handshake");
+        tokio::spawn(connection);
+        RawClient(client)
+    }
+
+    /// Sends the head of a call. Returns its message too, for the caller to send.
+    async fn begin(&self, line: &str) -> (ResponseFuture, SendStream<Bytes>, Bytes) {
+        let (method, message) = parse_request(line);
+        let head = http::Request::post(format!("http://a{}", path_of(method)));
+        let head = head.header("content-type", "application/grpc").body(()).expect("build request");
+        let mut client = self.0.clone().ready().await.expect("connection is open");
+        let (response, body) = client.send_request(head, false).expect("send head");
+        (response, body, framed(0, &message.encode_to_vec()).into())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
+    let cluster = TestCluster::start(1, &[MEMORY_LIMIT]).await;
+    let write = async |number| {
+        cluster.connection(0).put(put(format!("{number}"), 1_000_000), STEP_TIMEOUT).await
+    };
+    for result in join_all((0..100).map(write)).await {
+        result.expect("put");
+    }
+    assert_eq!(cluster.metric(0, "balsa_requests_refused_total").await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_may_have_as_many_ranges_as_the_flag_allows() {
+    let (_cluster, mut connection) = with_large_values(0, &["--max-txn-ops=10000"]).await;
+    let step = |request| RequestOp { request: Some(request) };
+    let ranges = (0..600).map(|number| step(Request::RequestRange(list(&format!("{number}")))));
+    let success = ranges.chain([step(Request::RequestPut(put("a".to_owned(), 1)))]).collect();
+    connection
+        .txn(TxnRequest { success, ..TxnRequest::default() }, STEP_TIMEOUT)
+        .await
+        .expect("txn");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_response_that_can_never_fit_gets_an_error_that_says_what_to_do() {
+    let (_cluster, mut connection) = with_large_values(25, &[MEMORY_LIMIT]).await;
+    let status = connection.range(list("large"), STEP_TIMEOUT).await.expect_err("too large");
+    assert_eq!(status.code(), Code::ResourceExhausted);
+    assert!(
+        ["pagina", "RangeStream"].iter().all(|word| status.message().contains(word)),
+        "{status}"
+    );
+    let page = RangeRequest { limit: 10, ..list("large") };
+    assert_eq!(connection.range(page, STEP_TIMEOUT).await.expect("a page fits").kvs.len(), 10);
+    let newest = RangeRequest { limit: 1, sort_target: SortTarget::Mod.into(), ..list("large") };
+    connection.range(newest, STEP_TIMEOUT).await.expect("a sorted list keeps only its limit");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_responses_are_counted_and_make_way_for_other_clients() {
+    let (mut cluster, mut connection) = with_large_values(15, &[MEMORY_LIMIT]).await;
+    let (mut unread, began) = (Vec::new(), Instant::now());
+    for _ in 0..3 {
+        let client = RawClient::connect(&cluster).await;
+        let (response, mut body, message) =
+            client.begin("Range {key: large/, range_end: large0}").await;
+        body.send_data(message, true).expect("send request");
+        unread.push(response.await.expect("head of the response").into_body());
+        while cluster.metric(0, "balsa_unread_answer_bytes").await < 15e6 {
+            assert!(began.elapsed() < STEP_TIMEOUT, "the response is not counted");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    assert_eq!(connection.range(list("large"), STEP_TIMEOUT).await.expect("list").kvs.len(), 15);
+    assert!(cluster.metric(0, "balsa_stalled_clients_total").await >= 1.0);
+    drop(unread);
+    cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
+}
+
+/// The responses are too small to be worth resetting their streams.
+#[tokio::test(flavor = "multi_thread")]
+async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
+    let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
+    connection.put(put("a".to_owned(), 3000), STEP_TIMEOUT).await.expect("put");
+    let (client, mut unread) = (RawClient::with_window(&cluster, 0).await, Vec::new());
+    let request = RangeRequest {
+        key: "a".into(),
+        range_end: vec![b'b'; 1_400_000].into(),
+        ..Default::default()
+    };
+    let message = Bytes::from(framed(0, &request.encode_to_vec()));
+    for _ in 0..200 {
+        let (response, mut body, _) = client.begin("Range {}").await;
+        body.send_data(message.clone(), true).expect("send request");
+        unread.push(response.await.expect("head of the response").into_body());
+    }
+    // The page of metrics takes some of the pool itself.
+    let used = cluster.metric(0, "balsa_memory_used_bytes{pool=\"responses\"}").await;
+    assert!(used < 200.0 * 3000.0, "{used} bytes");
+    assert!(anonymous_memory(cluster.pids()[0]) < 256 << 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_requests_do_not_block_other_clients() {
+    let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
+    let (client, mut unfinished) = (RawClient::connect(&cluster).await, Vec::new());
+    let message = Bytes::from(framed(0, &put("a".to_owned(), 1_500_000).encode_to_vec()));
+    for _ in 0..22 {
+        let (response, mut body, _) = client.begin("Put {}").await;
+        body.send_data(message.slice(..1_400_000), false).expect("send a part");
+        unfinished.push((response, body));
+    }
+    for _ in 0..20 {
+        // An unfinished request times out only after a minute.
+        connection.put(put("b".to_owned(), 1_000_000), Duration::from_secs(30)).await.expect("put");
+    }
+}
+
+/// gRPC's Go client sends each renewal in a frame of its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
+    const RENEWALS: usize = 100_000;
+    let cluster = TestCluster::start(1, &[]).await;
+    let client = RawClient::connect(&cluster).await;
+    let (granted, mut body, grant) = client.begin("LeaseGrant {ID: 1, TTL: 50}").await;
+    body.send_data(grant, true).expect("send request");
+    granted.await.expect("grant lease");
+    let (response, mut body, renewal) = client.begin("LeaseKeepAlive {ID: 1}").await;
+    for number in 1..=RENEWALS {
+        body.send_data(renewal.clone(), number == RENEWALS).expect("send renewal");
+    }
+    let (mut body, mut responses) = (response.await.expect("open stream").into_body(), Vec::new());
+    while let Some(data) = body.data().await {
+        let data = data.expect("the stream stays open");
+        body.flow_control().release_capacity(data.len()).expect("release window");
+        responses.extend(data);
+    }
+    assert_eq!(responses.len(), RENEWALS * (5 + usize::from(responses[4])));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_requests_are_logged_with_their_client_and_keys() {
+    let flags = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns"];
+    let mut cluster = TestCluster::start(1, &flags).await;
+    let secret =
+        PutRequest { key: "slow/key".into(), value: "secret".into(), ..PutRequest::default() };
+    // Lines are rate-limited, and the harness has made calls too.
+    let directory = cluster.directory().to_owned();
+    cluster
+        .until("both lines are logged", STEP_TIMEOUT, async |cluster| {
+            cluster.connection(0).put(secret.clone(), STEP_TIMEOUT).await?;
+            let log = std::fs::read_to_string(directory.join("n1.log"))?;
+            let has = |message| {
+                log.lines().any(|line| {
+                    [message, "slow/key", "KV/Put", "127."].iter().all(|word| line.contains(word))
+                })
+            };
+            Ok((has("apply request took too long") && has("request stats")).then_some(()))
+        })
+        .await
+        .expect("slow requests are logged");
+    assert!(!cluster.log(0).contains("secret"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_member_lists_the_busiest_clients_of_all() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let watch = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
+    let mut watches =
+        Watches::open(connect(&cluster.endpoints()[1]).await, watch).await.expect("watch");
+    watches.next().await.expect("watch is created");
+    let (mut monitor, mut writer) =
+        (MonitorClient::new(connect(&cluster.endpoints()[0]).await), cluster.connection(2));
+    cluster
+        .until("the watcher and the writer are listed", STEP_TIMEOUT, async |_| {
+            writer.put(put("b".to_owned(), 100_000), STEP_TIMEOUT).await?;
+            let members = monitor.members(MembersRequest {}).await?.into_inner().members;
+            let clients: Vec<_> =
+                members.into_iter().filter_map(|it| it.status).flat_map(|it| it.clients).collect();
+            let writes = clients
+                .iter()
+                .any(|it| it.received_bytes_per_second > 10_000 && it.requests_per_second > 0);
+            Ok::<_, Status>((writes && clients.iter().any(|it| it.watches == 1)).then_some(()))
+        })
+        .await
+        .expect("clients are listed");
+}

@@ -1,0 +1,141 @@
+//! Checks that a lease which is renewed on time holds while state machines are stalled.
+//!
+//! ```text
+//!   grant ─▶ apply stalls on the leader, or on all members ─────────────▶ apply resumes
+//!            renewal ── a third of the TTL ── renewal ── … ── renewal ──▶ one more TTL
+//! ```
+//!
+//! Every renewal must be confirmed before the previous one has run out. That can be demanded only of
+//! a cluster with a working majority, so this is the last step of some runs, after the recovery.
+
+use std::time::Duration;
+
+use kv_statemachine::{GrantLeaseRequest, Operation};
+use raft_core::Time;
+
+use super::World;
+use crate::counts::Counter;
+use crate::report::Failure;
+use crate::rng::Rng;
+use crate::workload::{LEASES, LeaseOutcome, Outcome, Request};
+
+/// The id of the client, and of its lease.
+const CLIENT: u64 = 994;
+const LEASE: i64 = LEASES as i64 + 1;
+
+/// The renewals of a long lease stay in memory until they are applied, and need this much room.
+const LONG_LEASE_LOG_BYTES: u64 = 16 << 10;
+
+/// The progress of this step.
+#[derive(Debug)]
+pub(super) enum SlowApply {
+    NotBegun,
+    Granting { ttl: Duration, rng: Rng },
+    Renewing(Renewing),
+    Over,
+}
+
+#[derive(Debug)]
+pub(super) struct Renewing {
+    ttl: Duration,
+    confirmed_at: Time,
+    until: Time,
+    /// See [`World::process_runs`].
+    process_runs: u64,
+}
+
+impl World {
+    /// Grants the lease, in one of four runs. Returns whether it did.
+    pub(super) fn begin_slow_apply(&mut self) -> Result<bool, Failure> {
+        let mut rng = self.rng.fork("slow apply");
+        let leader = self.healed_leader().map(|status| status.id);
+        let (SlowApply::NotBegun, Some(leader), true) = (&self.slow_apply, leader, rng.one_in(4))
+        else {
+            return Ok(false);
+        };
+        // A leader whose apply is stalled hands over, and the lease must outlast that.
+        let seconds = rng.between(0, 3) + (3 * self.setup.election_timeout).as_secs() + 1;
+        let is_long = Duration::from_secs(seconds) > self.setup.lease_timing.long_ttl;
+        if is_long && self.setup.limits.pending_bytes < LONG_LEASE_LOG_BYTES {
+            return Ok(false);
+        }
+        self.slow_apply = SlowApply::Granting { ttl: Duration::from_secs(seconds), rng };
+        let grant = GrantLeaseRequest { lease: LEASE, ttl_seconds: seconds as i64 };
+        self.send_request(CLIENT, leader, Request::Write(Operation::GrantLease(grant)))?;
+        Ok(true)
+    }
+
+    /// Sends a renewal if one is due. Returns whether this step is in progress.
+    pub(super) fn renew_during_stall(&mut self) -> Result<bool, Failure> {
+        let SlowApply::Renewing(Renewing { ttl, confirmed_at, until, process_runs }) =
+            self.slow_apply
+        else {
+            return Ok(matches!(self.slow_apply, SlowApply::Granting { .. }));
+        };
+        let has_crashed = process_runs != self.process_runs();
+        if has_crashed || self.now > until {
+            self.counts.add_many(Counter::LeaseHeldThroughStall, u64::from(!has_crashed));
+            self.slow_apply = SlowApply::Over;
+            return Ok(false);
+        }
+        let age = self.now.since(confirmed_at);
+        if age > ttl {
+            let what = format!("no renewal of lease {LEASE} was confirmed since {confirmed_at}");
+            return Err(Failure::LeaseLost(what));
+        }
+        if let Some(leader) = self.healed_leader().map(|status| status.id).filter(|_| age > ttl / 3)
+        {
+            self.send_request(CLIENT, leader, Request::RenewLease(LEASE))?;
+        }
+        Ok(true)
+    }
+
+    /// Handles the response to the grant or to a renewal.
+    pub(super) fn record_steady_response(
+        &mut self,
+        client: u64,
+        outcome: &Outcome,
+    ) -> Result<(), Failure> {
+        match (&mut self.slow_apply, outcome) {
+            _ if client != CLIENT => {}
+            (SlowApply::Granting { ttl, rng }, Outcome::Written(_, Ok(_))) => {
+                let (ttl, stalls_all) = (*ttl, rng.one_in(2));
+                let resumes = self.now.after(ttl * rng.between(2, 3) as u32);
+                self.stall_apply(stalls_all, resumes);
+                let (until, process_runs) = (resumes.after(ttl), self.process_runs());
+                self.slow_apply = SlowApply::Renewing(Renewing {
+                    ttl,
+                    confirmed_at: self.now,
+                    until,
+                    process_runs,
+                });
+            }
+            // A disk that stays full rejects grants.
+            (SlowApply::Granting { .. }, _) => self.slow_apply = SlowApply::Over,
+            (SlowApply::Renewing(it), Outcome::Lease(LeaseOutcome::Renewed { .. })) => {
+                it.confirmed_at = self.now
+            }
+            (SlowApply::Renewing(_), Outcome::Lease(LeaseOutcome::NotFound)) => {
+                return Err(Failure::LeaseLost(format!("lease {LEASE} has expired")));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn stall_apply(&mut self, stalls_all: bool, until: Time) {
+        let leader = self.healed_leader().map(|status| status.id);
+        for id in self.healed.clone().into_iter().filter(|id| stalls_all || Some(*id) == leader) {
+            self.trace_node(id, "stalled", &format_args!("apply, until {until}"));
+            if let Some(node) = self.nodes.get_mut(&id) {
+                node.apply_stalled_until = until;
+            }
+        }
+    }
+
+    /// Changes when a healed node's process ends. A disk failure that was armed earlier may still
+    /// cause that, and the cluster is then without a majority for a while.
+    fn process_runs(&self) -> u64 {
+        self.healed.iter().filter_map(|id| self.process_run_of(*id)).map(|run| run + 1).sum()
+    }
+}
