@@ -56,6 +56,7 @@ backup:
 # A file in backup.claim to restore a new installation from.
 restore: ""
 
+# A member sizes its caches and queues from limits.memory, if that is set (docs/operations/limits.md).
 resources:
   requests: {cpu: 200m, memory: 512Mi}
 podAnnotations: {}

@@ -28,7 +28,7 @@ pub enum Error {
     },
     /// The response to a read can never fit in this member's memory for responses.
     #[error(
-        "the response would take more than {limit} bytes, which is the most that this member's \
+        "the response would take more than about {limit} bytes, the most that this member's \
          memory limit allows: use pagination (a limit) or RangeStream"
     )]
     ReadTooLarge {

@@ -58,6 +58,12 @@ impl MemoryLimit {
         self.0 / 64
     }
 
+    /// How much a write may read for its response, in bytes. Two copies of it must fit in the pool
+    /// for responses, and all other writes wait while it is read.
+    pub(crate) fn response_bytes(self) -> u64 {
+        (self.0 / 14).min(256 << 20)
+    }
+
     /// The memory for the buffers of client connections, in bytes.
     pub fn connection_bytes(self) -> u64 {
         self.0 / 8

@@ -67,6 +67,7 @@ impl KvService {
         } = settings;
         let began = Instant::now();
         machine.set_clock(move || began.elapsed());
+        machine.set_response_limit(memory_limit.response_bytes());
         opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);
@@ -83,7 +84,7 @@ impl KvService {
         };
         let records = Arc::new(PublishedMembers(reader.clone()));
         let started = opened.run(machine, records, member_names).await?;
-        log_start(&started, &client_urls, revision, keys);
+        log_start(&started, &client_urls, revision, keys, memory_limit);
 
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
         let (client, lease_queue) = Client::new(&started.node, reader, store, settings);
@@ -135,13 +136,20 @@ impl KvService {
     }
 }
 
-fn log_start(started: &Started<Reply>, client_urls: &[String], revision: i64, keys: u64) {
+fn log_start(
+    started: &Started<Reply>,
+    client_urls: &[String],
+    revision: i64,
+    keys: u64,
+    memory_limit: MemoryLimit,
+) {
     let (settings, node) = (started.settings(), &started.node.handle);
     let StartReport { peer_urls, listens_for_peers, applied, found } = &started.report;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         format_version = raft_net::FORMAT_VERSION,
         max_format_version = settings.peer_options.format_version,
+        memory_limit_bytes = memory_limit.bytes(),
         name = settings.name,
         member = format!("{:x}", node.member),
         cluster = format!("{:x}", node.cluster),

@@ -83,9 +83,9 @@ pub use types::check::{
 pub use types::error::{KvError, ReadError};
 pub use types::limits;
 pub use types::request::{
-    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
-    KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, PutRequest,
-    RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
+    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, FIRST_FORMAT,
+    GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
+    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
 pub use types::response::{
     CompactResponse, DeleteRangeResponse, GrantLeaseResponse, HashKv, KeyValue, Lease, PutResponse,

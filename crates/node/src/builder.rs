@@ -334,9 +334,10 @@ fn open_rocksdb(
     // The state directory may not exist yet.
     config.options.write_buffer_bytes =
         directory::scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
-    // This keyspace holds the current version of each key. It gets Bloom filters, because every
-    // write and every point read looks there.
-    config.options.bloom_filter_keyspaces = vec!["latest".to_owned()];
+    // `latest` holds the current version of each key: every write and every read looks there. Each
+    // large value is looked up in `values`.
+    config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
+    config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.compactions_wait_for_space = true;
     Ok(Arc::new(RocksState::open(&directory, &KvStateMachine::KEYSPACES, config)?))
 }

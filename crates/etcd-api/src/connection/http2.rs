@@ -70,6 +70,8 @@ pub async fn serve(
         .initial_window_size((pool / WINDOW_DIVISOR).clamp(16 << 10, 1 << 20) as u32)
         .initial_connection_window_size(MAX_WINDOW)
         .data_frame_budget(FRAME_BUDGET_BYTES)
+        // A client may cancel every call that one turn reads.
+        .max_pending_accept_reset_streams(TURN_BYTES / 16)
         .max_header_list_size(HEADER_BYTES)
         .handshake(stream)
         .await?;

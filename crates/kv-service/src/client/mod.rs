@@ -25,7 +25,7 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use budget::{Meter, Permit};
 use bytes::Bytes;
@@ -344,20 +344,19 @@ impl Client {
     }
 
     /// Deletes the history below a revision. With `physical` it waits until this node has
-    /// removed it from the disk.
+    /// removed it from the disk, however long that takes.
     ///
     /// # Errors
     ///
     /// See [`Error`].
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<CompactResponse, Error> {
-        let began = Instant::now();
         let operation = Operation::Compact(CompactRequest { revision });
         let Response::Compact(response) = self.write(operation).await? else {
             unreachable!("the response to a compaction is a compact response")
         };
         while physical && !self.inner.reader.view().is_compaction_finished() {
-            if began.elapsed() > self.inner.limits.timeout {
-                return Err(Error::TimedOut);
+            if self.inner.replica.has_ended() {
+                return Err(Error::Stopped);
             }
             self.inner.handle.sleep(COMPACTION_POLL).await;
         }
@@ -492,7 +491,7 @@ impl Client {
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(operation)?;
         if self.inner.space.limits_deletions() {
-            // The old copy of a rewritten value is kept as history, like a deleted value.
+            // A rewritten value is stored again.
             let deleted = self.inner.reader.view().deletion_bytes(operation);
             self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
         }

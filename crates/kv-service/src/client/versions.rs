@@ -9,7 +9,7 @@
 //! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
 //! until then each member can be downgraded (docs/upgrades.md, ADR 22).
 
-use kv_statemachine::Operation;
+use kv_statemachine::{FIRST_FORMAT, Operation};
 use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
 
 use super::Client;
@@ -50,8 +50,8 @@ impl Client {
     /// Rejects a command that some member could not apply.
     pub(crate) fn check_format_version(&self, operation: &Operation) -> Result<(), Error> {
         let needed = operation.format_version();
-        // Most commands are older than all releases that can connect.
-        if needed >= PROTOCOL_VERSION && needed > self.format_versions()?.cluster {
+        // Every release knows most commands.
+        if needed > FIRST_FORMAT && needed > self.format_versions()?.cluster {
             return Err(Error::NeedsUpgrade { format_version: needed });
         }
         Ok(())

@@ -97,14 +97,15 @@ fn key_row(
     change: Result<ChangeRow, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = change?;
-    let (version, is_kept) = if kind.is_deletion() {
-        (None, at.main >= view.compact_revision())
-    } else {
-        let (version, end) = written_version(view.view.as_ref(), &key, at)?;
-        (Some(version), end.is_none_or(|end| end > view.compact_revision()))
-    };
-    let row_key = codec::change(at, kind.is_deletion());
-    Ok(is_kept.then(|| (row_key, codec::key_value(&key, version.as_ref()))))
+    let (rows, compacted) = (view.view.as_ref(), view.compact_revision());
+    if kind.is_deletion() {
+        return Ok((at.main >= compacted).then(|| (codec::change(at, true), codec::deletion(&key))));
+    }
+    let (version, end) = written_version(rows, &key, at)?;
+    if end.is_some_and(|end| end <= compacted) {
+        return Ok(None);
+    }
+    Ok(Some((codec::change(at, false), codec::key_value(version.to_kv(rows, &key)?))))
 }
 
 /// Discards its input, and fails once cancelled.

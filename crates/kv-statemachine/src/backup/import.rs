@@ -14,7 +14,7 @@ use super::{
 };
 use crate::codec::backup as codec;
 use crate::exec::leases::grant;
-use crate::exec::writer::{Writer, write_change};
+use crate::exec::writer::{Writer, write_change, write_version};
 use crate::machine::KvStateMachine;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
@@ -161,7 +161,7 @@ impl Import<'_> {
             (None, None) => return Ok(()),
         };
         match version {
-            Some(version) => self.writer.overlay.put(LATEST, key.clone(), version.encode()),
+            Some(version) => write_version(&mut self.writer.overlay, &key, &version),
             None => self.writer.overlay.delete(LATEST, key.clone()),
         }
         write_change(&mut self.writer.overlay, at, kind, key, old.as_ref());

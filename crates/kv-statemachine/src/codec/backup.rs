@@ -6,11 +6,11 @@ use prost::Message;
 use proto::{authpb, mvccpb};
 
 use super::auth::{permission_message, read_permission};
-use crate::mvcc::rows::{Change, Version};
+use crate::mvcc::rows::{Change, Value, Version};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
-use crate::types::response::Lease;
+use crate::types::response::{KeyValue, Lease};
 
 /// No real store counts this far. The limit keeps later increments from overflowing.
 const MAX_COUNT: i64 = 1 << 61;
@@ -33,18 +33,17 @@ pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
     is_valid.then_some((Change { main, sub }, key == b"t"))
 }
 
-/// The value of a change's row. A deletion has no version.
-pub fn key_value(key: &Bytes, version: Option<&Version>) -> Bytes {
-    let version = version.cloned().unwrap_or(Version::MISSING);
-    let message = mvccpb::KeyValue {
-        key: key.clone(),
-        create_revision: version.create,
-        mod_revision: version.written.main,
-        version: version.version,
-        value: version.value,
-        lease: version.lease,
-    };
-    message.encode_to_vec().into()
+/// The value of a put's row.
+pub fn key_value(kv: KeyValue) -> Bytes {
+    let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
+    mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease }
+        .encode_to_vec()
+        .into()
+}
+
+/// The value of a deletion's row.
+pub fn deletion(key: &Bytes) -> Bytes {
+    key_value(KeyValue { key: key.clone(), ..KeyValue::default() })
 }
 
 /// Decodes a change, its key, and the version that it wrote.
@@ -60,7 +59,11 @@ pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option
     let is_valid = mod_revision == at.main
         && (1..=mod_revision).contains(&create)
         && (1..MAX_COUNT).contains(&version);
-    is_valid.then_some((at, key, Some(Version { create, written: at, version, lease, value })))
+    is_valid.then_some((
+        at,
+        key,
+        Some(Version { create, written: at, version, lease, value: Value::Inline(value) }),
+    ))
 }
 
 /// etcd's `leasepb.Lease`, without the remaining time.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_storage::StorageError;
 
 use crate::exec::writer::Writer;
-use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, changes, mark_key};
+use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, changes, mark_key};
 use crate::state::meta::RemovalProgress;
 use crate::types::error::KvError;
 use crate::types::limits::MAX_REMOVED_BYTES;
@@ -43,7 +43,7 @@ pub(crate) fn compact(
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
 ///
 /// Walks the changes up to the compact revision *c*. For each change, it removes the version that
-/// the change ended and the change that wrote that version. It also removes deletions, except those
+/// the change ended, its value, and the change that wrote that version. It also removes deletions, except those
 /// at *c* itself, because a client may watch from *c*. For the same reason it keeps versions that
 /// were both written and ended at *c*. The next compaction examines *c* again and removes them.
 ///
@@ -64,6 +64,9 @@ pub(crate) fn remove_compacted(
         if previous.main < target {
             writer.overlay.delete(CHANGES, id(previous));
             writer.overlay.delete(ENDED, id(row.at));
+            if row.ends_value {
+                writer.overlay.delete(VALUES, id(previous));
+            }
             // Every deletion and every eighth change of a key has a mark, a row through which reads
             // at old revisions find the change.
             if row.is_marked {

@@ -9,9 +9,9 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use crate::exec::txn::check_cost;
-use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
+use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{Failed, KvError};
-use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_REWRITTEN_BYTES};
+use crate::types::limits::MAX_REWRITTEN_BYTES;
 use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
 
 /// What a write costs beyond its own size.
@@ -98,7 +98,11 @@ pub(crate) fn returned_keys(operation: &Operation) -> Vec<&Bytes> {
 }
 
 /// Measures a write, and rejects it if it is too expensive.
-pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<WriteCost, Failed> {
+pub(crate) fn measure(
+    before: Snapshot<'_>,
+    operation: &Operation,
+    response_limit: u64,
+) -> Result<WriteCost, Failed> {
     let of_step = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let txn = match operation {
         Operation::Txn(txn) => Cow::Borrowed(txn),
@@ -116,7 +120,7 @@ pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<Wri
         | Operation::Auth(_)
         | Operation::Login { .. } => return Ok(WriteCost::default()),
     };
-    let response_bytes = match check_cost(before, &txn) {
+    let response_bytes = match check_cost(before, &txn, response_limit) {
         Err(Failed::Request(KvError::TooLarge))
             if matches!(operation, Operation::DeleteRange(_)) =>
         {
@@ -124,22 +128,19 @@ pub(crate) fn measure(before: Snapshot<'_>, operation: &Operation) -> Result<Wri
         }
         bytes => bytes?,
     };
-    Ok(WriteCost { rewritten_bytes: rewritten_bytes(before, &txn)?, response_bytes })
+    Ok(WriteCost { rewritten_bytes: rewritten_bytes(before, &txn), response_bytes })
 }
 
 /// How many bytes of values a transaction rewrites. It is charged for its more expensive branch,
 /// because the state may have changed by the time it is applied.
-fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> Result<u64, Failed> {
-    let mut budget = ReadBudget::of(MAX_REWRITTEN_BYTES);
-    let bytes = read_within(before, &mut budget, CHANGED_ROW_OVERHEAD, |before| {
-        Ok(txn.max_branch_cost(&|step| match step {
-            RequestOp::Put(put) if put.ignore_value => {
-                let found = before.get(&put.key, before.revision);
-                found.ok().flatten().map_or(0, |version| version.value.len() as u64)
-            }
-            _ => 0,
-        }))
-    })?;
-    // If the budget ran out, some values were not read. No replica writes more than the limit.
-    Ok(if budget.bytes == 0 { MAX_REWRITTEN_BYTES } else { bytes })
+fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> u64 {
+    let bytes = txn.max_branch_cost(&|step| match step {
+        RequestOp::Put(put) if put.ignore_value => {
+            let found = before.get(&put.key, before.revision);
+            found.ok().flatten().map_or(0, |version| version.value_bytes() as u64)
+        }
+        _ => 0,
+    });
+    // No replica writes more than the limit.
+    bytes.min(MAX_REWRITTEN_BYTES)
 }

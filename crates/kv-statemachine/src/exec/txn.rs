@@ -7,15 +7,15 @@
 //! 2. Those steps are checked against the same state, so that none of them can fail later.
 //! 3. They run in order. Each step sees the changes of the steps before it.
 //!
-//! The first two phases charge what they read to a budget, including the keys to be deleted or
-//! replaced; see [`limits`](crate::limits).
+//! The first two phases charge what they read to a budget, including the ranges to be deleted;
+//! see [`limits`](crate::limits).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use budget::Meter;
 use bytes::Bytes;
-use raft_storage::StorageError;
+use raft_storage::{StateView, StorageError};
 
 use crate::exec::writer::Writer;
 use crate::mvcc::range::{range, visit_range};
@@ -24,8 +24,7 @@ use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{Failed, KvError, ReadError};
 use crate::types::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
-    READ_ROW_OVERHEAD, UNCOUNTED_STEPS,
+    CHANGED_ROW_OVERHEAD, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD,
 };
 use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest,
@@ -47,12 +46,8 @@ pub(crate) enum ResponseReads {
 }
 
 impl ResponseReads {
-    pub fn new(is_awaited: bool) -> ResponseReads {
-        if is_awaited {
-            ResponseReads::Within(ReadBudget::of(MAX_RESPONSE_BYTES))
-        } else {
-            ResponseReads::Skip
-        }
+    pub fn new(is_awaited: bool, bytes: u64) -> ResponseReads {
+        if is_awaited { ResponseReads::Within(ReadBudget::of(bytes)) } else { ResponseReads::Skip }
     }
 
     fn is_awaited(self) -> bool {
@@ -80,15 +75,19 @@ impl ResponseReads {
     }
 
     /// Returns a key's previous version for the response, or `None` if reads are skipped.
-    fn previous(&mut self, key: &Bytes, version: &Version) -> Option<KeyValue> {
+    fn previous(
+        &mut self,
+        view: &dyn StateView,
+        key: &Bytes,
+        version: &Version,
+    ) -> Option<Result<KeyValue, StorageError>> {
         let ResponseReads::Within(budget) = self else { return None };
-        let bytes = READ_ROW_OVERHEAD + (key.len() + version.value.len()) as u64;
-        let Some(rest) = budget.bytes.checked_sub(bytes) else {
+        let Some(rest) = budget.bytes.checked_sub(version.memory_bytes(key)) else {
             *self = ResponseReads::TooLarge;
             return None;
         };
         budget.bytes = rest;
-        Some(version.to_kv(key))
+        Some(version.to_kv(view, key))
     }
 
     /// Returns the response, or [`Response::TooLarge`] if part of it was not read.
@@ -106,7 +105,7 @@ pub(crate) fn put(
     request: &PutRequest,
     mut reads: ResponseReads,
 ) -> Result<PutResponse, Failed> {
-    check_put_against_state(writer.snapshot(), request, false, &mut PutTotals::default())?;
+    check_put_against_state(writer.snapshot(), request, &mut PutTotals::default())?;
     Ok(do_put(writer, request, &mut reads)?)
 }
 
@@ -141,7 +140,10 @@ fn do_delete(
 ) -> Result<DeleteRangeResponse, StorageError> {
     let deleted = found.len() as i64;
     let prev_kvs = if request.prev_kv {
-        found.iter().map_while(|(key, version)| reads.previous(key, version)).collect()
+        found
+            .iter()
+            .map_while(|(key, version)| reads.previous(&writer.overlay, key, version))
+            .collect::<Result<_, _>>()?
     } else {
         Vec::new()
     };
@@ -168,7 +170,11 @@ pub(crate) fn txn(
 
 /// Checks, before proposing, that a transaction neither touches too much of this state nor reads
 /// too much for its response. Returns the memory that the response would take, in bytes.
-pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u64, Failed> {
+pub(crate) fn check_cost(
+    before: Snapshot<'_>,
+    request: &TxnRequest,
+    response_limit: u64,
+) -> Result<u64, Failed> {
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate(before, request, &mut budget)?;
     match check_steps(before, request, &taken, &mut budget) {
@@ -177,9 +183,9 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u
         }
         checked => checked?,
     }
-    let (mut budget, mut bytes) = (ReadBudget::for_txn(MAX_RESPONSE_BYTES, request), 0);
+    let (mut budget, mut bytes) = (ReadBudget::for_txn(response_limit, request), 0);
     // A step also returns what earlier steps have written.
-    let (mut written, mut all_written) = (BTreeMap::new(), 0);
+    let (mut written, mut all_written, mut own_bytes) = (BTreeMap::new(), 0, 0);
     read_within(before, &mut budget, READ_ROW_OVERHEAD, |before| {
         taken.try_each(request, &mut |step| {
             match step {
@@ -188,9 +194,9 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u
                     written.insert(put.key.clone(), (put.key.len() + put.value.len()) as u64);
                 }
                 RequestOp::Range(read) if read.range.is_single() => {
-                    bytes += written.get(&read.range.key).unwrap_or(&0)
+                    own_bytes += written.get(&read.range.key).unwrap_or(&0)
                 }
-                RequestOp::Range(_) => bytes += all_written,
+                RequestOp::Range(_) => own_bytes += all_written,
                 _ => {}
             }
             let read = match step {
@@ -203,8 +209,8 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u
                 }
                 _ => return Ok(()),
             };
-            let count = |kv: KeyValue| {
-                bytes += kv.memory_bytes();
+            let count = |key: Bytes, version: Version| {
+                bytes += version.memory_bytes(&key);
                 Ok(())
             };
             match visit_range(before, &read, count) {
@@ -214,7 +220,10 @@ pub(crate) fn check_cost(before: Snapshot<'_>, request: &TxnRequest) -> Result<u
             }
         })
     })?;
-    Ok(bytes.min(MAX_RESPONSE_BYTES))
+    if bytes > response_limit {
+        return Err(KvError::TooLarge.into());
+    }
+    Ok((bytes + own_bytes).min(response_limit))
 }
 
 /// Executes a read-only transaction.
@@ -295,12 +304,9 @@ fn check_steps(
     taken: &TakenBranch,
     budget: &mut ReadBudget,
 ) -> Result<(), Failed> {
-    let (mut steps, mut puts) = (0, PutTotals::default());
+    let mut puts = PutTotals::default();
     read_within(before, budget, CHANGED_ROW_OVERHEAD, |before| {
-        taken.try_each(request, &mut |step| {
-            steps += 1;
-            check_step(before, step, steps > UNCOUNTED_STEPS, &mut puts)
-        })
+        taken.try_each(request, &mut |step| check_step(before, step, &mut puts))
     })
 }
 
@@ -328,42 +334,37 @@ fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, Failed> {
     for found in before.keys(&compare.range, before.revision)? {
         let (_, version) = found?;
         any = true;
-        if !matches(compare, &version) {
+        if !matches(before, compare, &version)? {
             return Ok(false);
         }
     }
     let is_value = matches!(compare.operand, CompareOperand::Value(_));
-    Ok(any || (!is_value && matches(compare, &Version::MISSING)))
+    Ok(any || (!is_value && matches(before, compare, &Version::MISSING)?))
 }
 
-fn matches(compare: &Compare, version: &Version) -> bool {
+fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result<bool, Failed> {
     let order = match &compare.operand {
         CompareOperand::Version(operand) => version.version.cmp(operand),
         CompareOperand::CreateRevision(operand) => version.create.cmp(operand),
         CompareOperand::ModRevision(operand) => version.written.main.cmp(operand),
-        CompareOperand::Value(operand) => version.value.cmp(operand),
+        CompareOperand::Value(operand) => version.value(before.view)?.cmp(operand),
         CompareOperand::Lease(operand) => version.lease.cmp(operand),
     };
-    match compare.result {
+    Ok(match compare.result {
         CompareResult::Equal => order == Ordering::Equal,
         CompareResult::Greater => order == Ordering::Greater,
         CompareResult::Less => order == Ordering::Less,
         CompareResult::NotEqual => order != Ordering::Equal,
-    }
+    })
 }
 
-/// Checks a step that will run. Reads the keys that it deletes or replaces, to charge them to the
-/// budget. A single key is read only if `is_counted` is true.
-fn check_step(
-    before: Snapshot<'_>,
-    step: &RequestOp,
-    is_counted: bool,
-    puts: &mut PutTotals,
-) -> Result<(), Failed> {
+/// Checks a step that will run. Reads the keys of a range that it deletes, to charge them to the
+/// budget. A single key costs no more than its part of the request.
+fn check_step(before: Snapshot<'_>, step: &RequestOp, puts: &mut PutTotals) -> Result<(), Failed> {
     match step {
         RequestOp::Range(range) => Ok(before.check_txn_revision(range.revision)?),
-        RequestOp::Put(put) => check_put_against_state(before, put, is_counted, puts),
-        RequestOp::DeleteRange(delete) if delete.range.is_single() && !is_counted => Ok(()),
+        RequestOp::Put(put) => check_put_against_state(before, put, puts),
+        RequestOp::DeleteRange(delete) if delete.range.is_single() => Ok(()),
         RequestOp::DeleteRange(delete) => read_all(before, &delete.range),
         RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
     }
@@ -376,37 +377,32 @@ fn read_all(before: Snapshot<'_>, range: &KeyRange) -> Result<(), Failed> {
 }
 
 /// Running totals over the puts of one command.
+#[derive(Default)]
 struct PutTotals {
-    /// The budget for rewritten values.
-    rewritten: ReadBudget,
+    /// The bytes of rewritten values.
+    rewritten: u64,
     leases: LeaseGrowth,
-}
-
-impl Default for PutTotals {
-    fn default() -> PutTotals {
-        let rewritten = ReadBudget::of(MAX_REWRITTEN_BYTES);
-        PutTotals { rewritten, leases: LeaseGrowth::default() }
-    }
 }
 
 fn check_put_against_state(
     before: Snapshot<'_>,
     request: &PutRequest,
-    is_counted: bool,
     puts: &mut PutTotals,
 ) -> Result<(), Failed> {
     if request.lease != 0 && leases::find(before.view, request.lease)?.is_none() {
         return Err(KvError::LeaseNotFound.into());
     }
-    let get = |before: Snapshot<'_>| -> Result<Option<Version>, Failed> {
-        Ok(before.get(&request.key, before.revision)?)
-    };
     let needs_key = request.ignore_value || request.ignore_lease;
-    let previous = match request.ignore_value {
-        true => read_within(before, &mut puts.rewritten, CHANGED_ROW_OVERHEAD, get)?,
-        false if needs_key || is_counted || request.lease != 0 => get(before)?,
-        false => return Ok(()),
-    };
+    if !needs_key && request.lease == 0 {
+        return Ok(());
+    }
+    let previous = before.get(&request.key, before.revision)?;
+    if let Some(previous) = previous.as_ref().filter(|_| request.ignore_value) {
+        puts.rewritten += previous.value_bytes() as u64;
+    }
+    if puts.rewritten > MAX_REWRITTEN_BYTES {
+        return Err(KvError::TooLarge.into());
+    }
     if needs_key && previous.is_none() {
         return Err(KvError::KeyNotFound.into());
     }
@@ -454,13 +450,16 @@ fn do_put(
     let (mut value, mut lease) = (request.value.clone(), request.lease);
     if let Some(previous) = &previous {
         if request.ignore_value {
-            value = previous.value.clone();
+            value = previous.value(snapshot.view)?;
         }
         if request.ignore_lease {
             lease = previous.lease;
         }
     }
     writer.put(&request.key, value, lease)?;
-    let prev_kv = previous.filter(|_| prev_kv).and_then(|old| reads.previous(&request.key, &old));
+    let prev_kv = previous
+        .filter(|_| prev_kv)
+        .and_then(|old| reads.previous(&writer.overlay, &request.key, &old))
+        .transpose()?;
     Ok(PutResponse { revision: writer.seen_revision(), prev_kv })
 }

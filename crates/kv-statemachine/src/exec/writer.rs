@@ -7,8 +7,8 @@ use raft_storage::StorageError;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{
-    CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, Version, latest,
-    mark_key,
+    CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
+    Version, latest, mark_key,
 };
 use crate::mvcc::snapshot::Snapshot;
 use crate::state::alarms::Alarms;
@@ -56,6 +56,7 @@ impl Writer {
             counts: &self.counts,
             revision: self.seen_revision(),
             compact_revision: self.compact_revision,
+            pages: None,
         }
     }
 
@@ -81,8 +82,9 @@ impl Writer {
                 (old.create, old.version + 1, ChangeKind::Updated { previous: old.written })
             }
         };
-        let version = Version { create, written: at, version, lease, value };
-        self.overlay.put(LATEST, key.clone(), version.encode());
+        let version = Version { create, written: at, version, lease, value: Value::Inline(value) };
+        write_version(&mut self.overlay, key, &version);
+        self.counts.separate_values += u64::from(version.is_large());
         leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
         self.record(at, kind, key.clone(), previous.as_ref());
         if kind == ChangeKind::Created {
@@ -108,9 +110,23 @@ impl Writer {
     }
 
     fn record(&mut self, at: Change, kind: ChangeKind, key: Bytes, ended: Option<&Version>) {
+        self.counts.separate_values -= u64::from(ended.is_some_and(Version::is_large));
         write_change(&mut self.overlay, at, kind, key, ended);
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
+}
+
+/// Makes a version the latest one of its key. A large value gets a row of its own.
+pub(crate) fn write_version(overlay: &mut Overlay, key: &Bytes, version: &Version) {
+    let row = match &version.value {
+        Value::Inline(value) if version.is_large() => {
+            overlay.put(VALUES, Bytes::copy_from_slice(&version.written.encode()), value.clone());
+            let bytes = u32::try_from(value.len()).expect("a value is smaller than a command");
+            Version { value: Value::Separate { bytes }, ..*version }.encode()
+        }
+        _ => version.encode(),
+    };
+    overlay.put(LATEST, key.clone(), row);
 }
 
 /// Writes the history of a change. `ended` is the version that the change replaced or deleted.
@@ -131,5 +147,6 @@ pub(crate) fn write_change(
     if let Some(ended) = ended {
         overlay.put(ENDED, id.clone(), ended.encode());
     }
-    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, key }.encode());
+    let ends_value = ended.is_some_and(|old| matches!(old.value, Value::Separate { .. }));
+    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, key }.encode());
 }

@@ -24,6 +24,7 @@ use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
 use crate::state::meta::{self, Applied};
+use crate::types::limits::MAX_RESPONSE_BYTES;
 use crate::types::response::Reply;
 
 /// The default number of changes that each batch examines for a pending compaction.
@@ -58,7 +59,7 @@ pub struct KvStateMachine {
 impl KvStateMachine {
     /// The names of the keyspaces that the store must be opened with, in order. They are described
     /// in `mvcc/mod.rs`.
-    pub const KEYSPACES: [&'static str; 6] = KEYSPACE_NAMES;
+    pub const KEYSPACES: [&'static str; 7] = KEYSPACE_NAMES;
 
     /// Opens the state in a store. A new store is initialized from `bootstrap`, the position and
     /// membership at which a new node's log starts.
@@ -78,7 +79,7 @@ impl KvStateMachine {
             meta::initialize(&mut overlay, &bootstrap);
             store.commit(overlay.finish().0)?;
         }
-        let (applied, current) = load(store.as_ref())?;
+        let (applied, current) = load(store.as_ref(), MAX_RESPONSE_BYTES)?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
         let (recent, clock) = (RowCache::default(), Box::new(Duration::default));
@@ -95,6 +96,13 @@ impl KvStateMachine {
     /// so that removal outpaces writes. Replicas may use different values.
     pub fn set_removal_pace(&mut self, changes: u32) {
         self.removal_pace = changes.max(1) as usize;
+    }
+
+    /// Lets writes read this many bytes for their responses, if that is more than
+    /// [`MAX_RESPONSE_BYTES`]. Replicas may use different values.
+    pub fn set_response_limit(&mut self, bytes: u64) {
+        self.current.response_limit = bytes.max(MAX_RESPONSE_BYTES);
+        self.reader.publish(self.current.clone());
     }
 
     /// Returns a reader for use on other threads.
@@ -150,7 +158,10 @@ impl KvStateMachine {
         self.store.commit(batch)?;
         self.recent = recent;
         let Writer { counts, alarms, leases, auth, .. } = writer;
-        self.current = KvView { view: self.store.view(), counts, applied, alarms, leases, auth };
+        let (view, pages, response_limit) =
+            (self.store.view(), Arc::clone(&self.current.pages), self.current.response_limit);
+        self.current =
+            KvView { view, counts, applied, alarms, leases, auth, pages, response_limit };
         self.reader.publish(self.current.clone());
         Ok(())
     }
@@ -208,7 +219,8 @@ impl StateMachine for KvStateMachine {
                         planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
                         planted!(ObeysExpiryOfEarlierTerm, let operation = operation.in_term_of(entry));
                         planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
-                        let reads = ResponseReads::new(is_awaited(entry));
+                        let reads =
+                            ResponseReads::new(is_awaited(entry), self.current.response_limit);
                         Some(executor.execute(
                             &mut writer,
                             &mut applied,
@@ -227,7 +239,8 @@ impl StateMachine for KvStateMachine {
                 EntryKind::NOOP => None,
                 _ => return Err(codec::unknown(entry, "entries of this kind are")),
             };
-            let now = (self.clock)();
+            // A single entry is timed together with its commit.
+            let now = if entries.len() > 1 { (self.clock)() } else { began };
             replies.push(reply.map(|reply| Reply { took: now - began, ..reply }));
             began = now;
         }
@@ -258,7 +271,7 @@ impl StateMachine for KvStateMachine {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
-        (self.applied, self.current) = load(self.store.as_ref())?;
+        (self.applied, self.current) = load(self.store.as_ref(), self.current.response_limit)?;
         self.reader.publish(self.current.clone());
         Ok(())
     }
@@ -284,7 +297,10 @@ impl SnapshotJob for KvSnapshotJob {
 }
 
 /// Loads the state from a store.
-fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
+fn load(
+    store: &dyn StateStore,
+    response_limit: u64,
+) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;
     let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
@@ -292,5 +308,17 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
     let auth = AuthState::load(view.as_ref())?;
-    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth }))
+    Ok((
+        snapshot_meta,
+        KvView {
+            view,
+            counts,
+            applied,
+            alarms,
+            leases,
+            auth,
+            pages: Arc::default(),
+            response_limit,
+        },
+    ))
 }

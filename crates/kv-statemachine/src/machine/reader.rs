@@ -79,7 +79,7 @@ impl KvReader {
         let mut cost = WriteCost::default();
         for key in returned_keys(operation) {
             let found = latest(self.view().view.as_ref(), key)?;
-            let bytes = found.map_or(0, |version| version.to_kv(key).memory_bytes());
+            let bytes = found.map_or(0, |version| version.memory_bytes(key));
             cost.response_bytes = cost.response_bytes.max(bytes);
         }
         Ok(cost)

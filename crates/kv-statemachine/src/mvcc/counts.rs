@@ -26,21 +26,25 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_storage::{Order, StateView, StorageError};
 
-use crate::mvcc::rows::LATEST;
+use crate::mvcc::rows::{LATEST, Version};
 
 /// Counts the live keys, which are those in the `latest` keyspace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counts {
     tree: CountTree,
+    /// How many of them have a row in `values`.
+    pub separate_values: u64,
 }
 
 impl Counts {
     /// Builds the index by reading all keys once.
     pub fn build(view: &dyn StateView) -> Result<Counts, StorageError> {
         let mut buckets = Vec::new();
-        let mut keys_in_last = BUCKET_MAX;
+        let (mut keys_in_last, mut separate_values) = (BUCKET_MAX, 0);
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
-            let (key, _) = row?;
+            let (key, row) = row?;
+            separate_values +=
+                u64::from(Version::decode("latest", &row).is_ok_and(|it| it.is_large()));
             if keys_in_last >= BUCKET_MAX / 2 {
                 buckets.push((key, 0));
                 keys_in_last = 0;
@@ -50,7 +54,7 @@ impl Counts {
                 *count = keys_in_last;
             }
         }
-        Ok(Counts { tree: CountTree::build(buckets) })
+        Ok(Counts { tree: CountTree::build(buckets), separate_values })
     }
 
     /// The total number of keys.
@@ -135,7 +139,7 @@ fn lowest() -> Bytes {
 }
 
 /// A bucket with more keys is split.
-const BUCKET_MAX: u64 = 256;
+pub(super) const BUCKET_MAX: u64 = 256;
 /// Two adjacent buckets in a leaf are merged if together they have fewer keys than this.
 const BUCKET_MERGE: u64 = BUCKET_MAX / 4;
 /// A node with more entries is split.

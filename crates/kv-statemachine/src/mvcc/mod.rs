@@ -20,15 +20,16 @@
 //!
 //! # Layout
 //!
-//! The store uses six keyspaces of a [`StateStore`](raft_storage::StateStore):
+//! The store uses seven keyspaces of a [`StateStore`](raft_storage::StateStore):
 //!
 //! | keyspace | key | value |
 //! |---|---|---|
 //! | `meta` | a name | see [`meta`](crate::state::meta) |
-//! | `latest` | the raw key | a version: *create, mod, sub, version, lease*, value |
+//! | `latest` | the raw key | a version: *create, mod, sub, version, lease*, and *0* with the value or else the value's *length* |
 //! | `changes` | revision u64, sub u32 | kind u8, *previous mod, previous sub* unless it created, key |
 //! | `ended` | revision u64, sub u32 | the version that this change ended |
 //! | `marks` | escaped key, revision u64, sub u32 | nothing |
+//! | `values` | revision u64, sub u32 | the value that this change wrote, if it exceeds 256 bytes |
 //! | `leases` | a kind and a number | see [`leases`](crate::state::leases) |
 //!
 //! Fixed-width numbers are big-endian, so they sort numerically. Those in italics are LEB128
@@ -40,7 +41,10 @@
 //! one place. Rows in `changes` and `ended` are appended, which is much cheaper for an ordered
 //! store than inserting in the middle of a keyspace.
 //!
-//! Reading the latest state touches only `latest`, so its cost is independent of the length of the
+//! A large value is written once, and stays in place until its version is compacted. Updates,
+//! deletes, counts, lists of keys and restarts do not read it (docs/adr/0027-separate-values.md).
+//!
+//! Reading the latest state touches only `latest` and `values`, so its cost is independent of the length of the
 //! history. For older revisions, a key's changes form a linked list from newest to oldest: the
 //! version that a change ended points to the change that wrote it. `marks` are the entry points
 //! into this list: each deletion, and the change that ended every eighth version. A read therefore
@@ -51,6 +55,7 @@
 
 pub(crate) mod counts;
 pub(crate) mod overlay;
+pub(crate) mod pages;
 pub(crate) mod range;
 pub(crate) mod rows;
 pub(crate) mod snapshot;

@@ -51,7 +51,8 @@ impl Overlay {
             self.recent.set(key, row.as_ref());
         }
         let mut batch = Vec::with_capacity(self.changed.iter().map(BTreeMap::len).sum());
-        for (space, changed) in (0..).map(Keyspace).zip(self.changed) {
+        let spaces = (0..).map(Keyspace).zip(self.changed);
+        for (space, changed) in spaces.filter(|(_, changed)| !changed.is_empty()) {
             batch.extend(changed.into_iter().map(|(key, value)| match value {
                 Some(value) => Mutation::Put(space, key, value),
                 None => Mutation::Delete(space, key),

@@ -3,11 +3,11 @@
 use budget::Meter;
 use bytes::Bytes;
 
-use super::rows::Version;
+use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
 use crate::types::error::{Failed, KvError};
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
-use crate::types::response::{KeyValue, RangeResponse};
+use crate::types::response::RangeResponse;
 
 /// Executes a range request. Counts each key that it keeps in `memory`.
 ///
@@ -19,38 +19,63 @@ pub(crate) fn range(
     request: &RangeRequest,
     memory: &mut Meter,
 ) -> Result<RangeResponse, Failed> {
-    let mut kvs = Vec::new();
+    if request.range.is_single()
+        && !has_filters(request)
+        && !request.count_only
+        && !request.keys_only
+    {
+        return get(snapshot, request, memory);
+    }
     let sorts_by_value = request.sort_target == SortTarget::Value;
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let mut more = false;
-    let mut keep_first = |kvs: &mut Vec<KeyValue>, memory: &mut Meter| {
+    let (mut kept, mut more) = (Vec::new(), false);
+    let mut keep_first = |kept: &mut Vec<(Bytes, Version)>, memory: &mut Meter| {
         if request.sort_order != SortOrder::None || request.sort_target != SortTarget::Key {
-            sort(kvs, request);
+            sort(kept, request);
         }
-        more |= kvs.len() > limit;
-        kvs.drain(limit.min(kvs.len())..).for_each(|kv| memory.remove(kv.memory_bytes()));
+        more |= kept.len() > limit;
+        kept.drain(limit.min(kept.len())..)
+            .for_each(|(key, version)| memory.remove(version.memory_bytes(&key)));
     };
-    let count = visit_range(snapshot, request, |mut kv| {
-        if request.keys_only && !sorts_by_value {
-            // etcd 3.7 omits the lease too, because it serves such requests from its key index.
-            (kv.value, kv.lease) = (Bytes::new(), 0);
-        }
-        let fits = memory.add(kv.memory_bytes());
-        kvs.push(kv);
-        if !fits {
+    let count = visit_range(snapshot, request, |key, mut version| {
+        if !memory.add(version.memory_bytes(&key)) {
             return Err(KvError::TooLarge.into());
         }
-        if kvs.len() / 2 > limit {
-            keep_first(&mut kvs, memory);
+        if sorts_by_value {
+            version.value = Value::Inline(version.value(snapshot.view)?);
+        }
+        kept.push((key, version));
+        if kept.len() / 2 > limit {
+            keep_first(&mut kept, memory);
         }
         Ok(())
     })?;
-    keep_first(&mut kvs, memory);
-    if request.keys_only && sorts_by_value {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    keep_first(&mut kept, memory);
+    // Values are read last, and only those of the response.
+    let mut kvs = Vec::with_capacity(kept.len());
+    for (key, version) in kept {
+        let version = if request.keys_only { version.without_value() } else { version };
+        kvs.push(version.to_kv(snapshot.view, &key)?);
     }
     Ok(RangeResponse { revision: snapshot.revision, kvs, more, count })
+}
+
+/// Executes the most common request: one key with its value.
+fn get(
+    snapshot: Snapshot<'_>,
+    request: &RangeRequest,
+    memory: &mut Meter,
+) -> Result<RangeResponse, Failed> {
+    let key = &request.range.key;
+    let kvs = match snapshot.get(key, snapshot.resolve(request.revision)?)? {
+        Some(version) if memory.add(version.memory_bytes(key)) => {
+            vec![version.to_kv(snapshot.view, key)?]
+        }
+        Some(_) => return Err(KvError::TooLarge.into()),
+        None => Vec::new(),
+    };
+    Ok(RangeResponse { revision: snapshot.revision, count: kvs.len() as i64, kvs, more: false })
 }
 
 /// Visits the keys that pass the filters, as far as the response may need them. Returns the number
@@ -58,7 +83,7 @@ pub(crate) fn range(
 pub(crate) fn visit_range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
-    mut visit: impl FnMut(KeyValue) -> Result<(), Failed>,
+    mut visit: impl FnMut(Bytes, Version) -> Result<(), Failed>,
 ) -> Result<i64, Failed> {
     let revision = snapshot.resolve(request.revision)?;
     let count = || Ok(snapshot.count(&request.range, revision)? as i64);
@@ -75,10 +100,14 @@ pub(crate) fn visit_range(
     let mut wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
     let mut seen = 0;
     for found in keys {
-        let (key, version) = found?;
+        let (key, mut version) = found?;
         seen += 1;
         if passes(&version, request) {
-            visit(version.to_kv(&key))?;
+            if request.keys_only && request.sort_target != SortTarget::Value {
+                // etcd 3.7 omits the lease too, because it serves such requests from its key index.
+                version = Version { lease: 0, ..version.without_value() };
+            }
+            visit(key, version)?;
             wanted -= 1;
             if wanted == 0 {
                 return count();
@@ -130,16 +159,19 @@ fn passes(version: &Version, request: &RangeRequest) -> bool {
         && within(version.create, request.min_create_revision, request.max_create_revision)
 }
 
-fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
+fn sort(kept: &mut [(Bytes, Version)], request: &RangeRequest) {
     let descending = request.sort_order == SortOrder::Descend;
-    kvs.sort_by(|a, b| {
-        let (a, b) = if descending { (b, a) } else { (a, b) };
+    kept.sort_by(|a, b| {
+        let ((a_key, a), (b_key, b)) = if descending { (b, a) } else { (a, b) };
         match request.sort_target {
-            SortTarget::Key => a.key.cmp(&b.key),
+            SortTarget::Key => a_key.cmp(b_key),
             SortTarget::Version => a.version.cmp(&b.version),
-            SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-            SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
-            SortTarget::Value => a.value.cmp(&b.value),
+            SortTarget::Create => a.create.cmp(&b.create),
+            SortTarget::Mod => a.written.main.cmp(&b.written.main),
+            SortTarget::Value => match (&a.value, &b.value) {
+                (Value::Inline(a), Value::Inline(b)) => a.cmp(b),
+                _ => unreachable!("values are read before they are sorted"),
+            },
         }
     });
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raft_storage::{Keyspace, Order, StateView, StorageError};
 
+use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::response::KeyValue;
 
 // The store's keyspaces.
@@ -12,10 +13,15 @@ pub(crate) const CHANGES: Keyspace = Keyspace(2);
 pub(crate) const ENDED: Keyspace = Keyspace(3);
 pub(crate) const MARKS: Keyspace = Keyspace(4);
 pub(crate) const LEASES: Keyspace = Keyspace(5);
-pub(crate) const KEYSPACE_COUNT: usize = 6;
+pub(crate) const VALUES: Keyspace = Keyspace(6);
+pub(crate) const KEYSPACE_COUNT: usize = 7;
 /// The names of the keyspaces, indexed by number.
 pub(crate) const KEYSPACE_NAMES: [&str; KEYSPACE_COUNT] =
-    ["meta", "latest", "changes", "ended", "marks", "leases"];
+    ["meta", "latest", "changes", "ended", "marks", "leases", "values"];
+
+/// A longer value is stored in `values`, in bytes. Up to this size, copying a value when its version
+/// ends is cheaper than a row of its own, and reading it takes no second lookup.
+pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
 /// Identifies a change by revision and sub-revision. Ordered chronologically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,7 +43,16 @@ pub(crate) struct Version {
     pub version: i64,
     /// The lease id, or 0 for none.
     pub lease: i64,
-    pub value: Bytes,
+    pub value: Value,
+}
+
+/// Where the value of a version is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Value {
+    /// In the version itself. In a row, it has at most [`MAX_INLINE_BYTES`].
+    Inline(Bytes),
+    /// In `values`, under the change that wrote the version.
+    Separate { bytes: u32 },
 }
 
 /// What a change did to its key. `previous` is the key's preceding change, which wrote the version
@@ -56,6 +71,8 @@ pub(crate) struct ChangeRow {
     pub kind: ChangeKind,
     /// Whether the change has a row in `marks`; see [`MARK_INTERVAL`].
     pub is_marked: bool,
+    /// Whether the version that it ended has a row in `values`.
+    pub ends_value: bool,
     pub key: Bytes,
 }
 
@@ -94,30 +111,68 @@ impl Version {
         written: Change { main: 0, sub: 0 },
         version: 0,
         lease: 0,
-        value: Bytes::new(),
+        value: Value::Inline(Bytes::new()),
     };
 
+    /// The length of the value.
+    pub fn value_bytes(&self) -> usize {
+        match &self.value {
+            Value::Inline(value) => value.len(),
+            Value::Separate { bytes } => *bytes as usize,
+        }
+    }
+
+    /// Whether the value is too long to be stored inline.
+    pub fn is_large(&self) -> bool {
+        self.value_bytes() > MAX_INLINE_BYTES
+    }
+
+    /// Reads the value.
+    pub fn value(&self, view: &dyn StateView) -> Result<Bytes, StorageError> {
+        if let Value::Inline(value) = &self.value {
+            return Ok(value.clone());
+        }
+        let id = self.written.encode();
+        let found = view.get(VALUES, &id)?.filter(|value| value.len() == self.value_bytes());
+        found.ok_or_else(|| corrupt("values", &id))
+    }
+
+    /// The version without its value.
+    pub fn without_value(self) -> Version {
+        Version { value: Value::Inline(Bytes::new()), ..self }
+    }
+
+    /// What [`KeyValue::memory_bytes`] would return, without reading the value.
+    pub fn memory_bytes(&self, key: &[u8]) -> u64 {
+        READ_ROW_OVERHEAD + (key.len() + self.value_bytes()) as u64
+    }
+
     /// Converts the version for a response.
-    pub fn to_kv(&self, key: &Bytes) -> KeyValue {
-        KeyValue {
+    pub fn to_kv(&self, view: &dyn StateView, key: &Bytes) -> Result<KeyValue, StorageError> {
+        Ok(KeyValue {
             key: key.clone(),
             create_revision: self.create,
             mod_revision: self.written.main,
             version: self.version,
-            value: self.value.clone(),
+            value: self.value(view)?,
             lease: self.lease,
-        }
+        })
     }
 
     /// Encodes the version as a row of `latest` or `ended`.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(24 + self.value.len());
+        let (separate, inline) = match &self.value {
+            Value::Inline(value) => (0, &value[..]),
+            Value::Separate { bytes } => (*bytes, &[][..]),
+        };
+        let mut out = Vec::with_capacity(24 + inline.len());
         put_varint(&mut out, self.create as u64);
         put_varint(&mut out, self.written.main as u64);
         put_varint(&mut out, u64::from(self.written.sub));
         put_varint(&mut out, self.version as u64);
         put_varint(&mut out, self.lease as u64);
-        out.extend_from_slice(&self.value);
+        put_varint(&mut out, separate.into());
+        out.extend_from_slice(inline);
         out.into()
     }
 
@@ -129,7 +184,10 @@ impl Version {
             let sub = u32::try_from(take_varint(rest)?).ok()?;
             let version = take_varint(rest)? as i64;
             let lease = take_varint(rest)? as i64;
-            let value = row.slice_ref(rest);
+            let value = match u32::try_from(take_varint(rest)?).ok()? {
+                0 => Value::Inline(row.slice_ref(rest)),
+                bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
+            };
             Some(Version { create, written: Change { main, sub }, version, lease, value })
         };
         read(&mut row.as_ref()).ok_or_else(|| corrupt(space, row))
@@ -142,6 +200,8 @@ const UPDATED: u8 = 1;
 const DELETED: u8 = 2;
 /// Set in the kind byte if the change is marked.
 const MARKED: u8 = 0x10;
+/// Set in the kind byte for [`ChangeRow::ends_value`].
+const ENDS_VALUE: u8 = 0x20;
 
 impl ChangeRow {
     pub fn encode(&self) -> Bytes {
@@ -151,7 +211,9 @@ impl ChangeRow {
             ChangeKind::Updated { .. } => UPDATED,
             ChangeKind::Deleted { .. } => DELETED,
         };
-        out.push(if self.is_marked { kind | MARKED } else { kind });
+        out.push(
+            kind | (u8::from(self.is_marked) * MARKED) | (u8::from(self.ends_value) * ENDS_VALUE),
+        );
         if let Some(previous) = self.kind.previous() {
             put_varint(&mut out, previous.main as u64);
             put_varint(&mut out, u64::from(previous.sub));
@@ -169,14 +231,15 @@ impl ChangeRow {
                 let sub = u32::try_from(take_varint(rest)?).ok()?;
                 Some(Change { main, sub })
             };
-            let kind = match *tag & !MARKED {
+            let kind = match *tag & !(MARKED | ENDS_VALUE) {
                 CREATED => ChangeKind::Created,
                 UPDATED => ChangeKind::Updated { previous: previous()? },
                 DELETED => ChangeKind::Deleted { previous: previous()? },
                 _ => return None,
             };
-            let (at, is_marked) = (Change::decode(key)?, tag & MARKED != 0);
-            Some(ChangeRow { at, kind, is_marked, key: row.slice_ref(rest) })
+            let (at, is_marked, ends_value) =
+                (Change::decode(key)?, tag & MARKED != 0, tag & ENDS_VALUE != 0);
+            Some(ChangeRow { at, kind, is_marked, ends_value, key: row.slice_ref(rest) })
         };
         read(&mut row.as_ref()).ok_or_else(|| corrupt("changes", key))
     }
@@ -376,7 +439,7 @@ mod tests {
 
     fn version() -> Version {
         let written = Change { main: 300, sub: 2 };
-        let value = Bytes::from_static(b"v");
+        let value = Value::Inline(Bytes::from_static(b"v"));
         Version { create: 2, written, version: 5, lease: -1, value }
     }
 
@@ -384,6 +447,8 @@ mod tests {
     fn rows_round_trip() {
         let version = version();
         assert_eq!(Version::decode("latest", &version.encode()).unwrap(), version);
+        let separate = Version { value: Value::Separate { bytes: 300 }, ..version.clone() };
+        assert_eq!(Version::decode("latest", &separate.encode()).unwrap(), separate);
         let (at, previous) = (Change { main: 301, sub: 0 }, version.written);
         for (kind, is_marked) in [
             (ChangeKind::Created, false),
@@ -391,7 +456,13 @@ mod tests {
             (ChangeKind::Updated { previous }, true),
             (ChangeKind::Deleted { previous }, true),
         ] {
-            let row = ChangeRow { at, kind, is_marked, key: Bytes::from_static(b"\0k") };
+            let row = ChangeRow {
+                at,
+                kind,
+                is_marked,
+                ends_value: !is_marked,
+                key: Bytes::from_static(b"\0k"),
+            };
             assert_eq!(ChangeRow::decode(&at.encode(), &row.encode()).unwrap(), row);
         }
     }
@@ -413,7 +484,7 @@ mod tests {
         let version = version();
         assert_eq!(
             version.encode().escape_ascii().to_string(),
-            "\\x02\\xac\\x02\\x02\\x05\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\x01v"
+            "\\x02\\xac\\x02\\x02\\x05\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\xff\\x01\\x00v"
         );
         assert_eq!(
             mark_key(b"a\0", version.written).escape_ascii().to_string(),

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 
 use super::rows::{
-    Change, LATEST, MARKS, Version, changes, decode_mark_key, ended_version, escape,
+    Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version, escape,
     follow_changes, latest, read_latest,
 };
-use crate::mvcc::counts::Counts;
+use crate::mvcc::counts::{BUCKET_MAX, Counts};
+use crate::mvcc::pages::PageCounts;
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::MAX_SCANS;
 use crate::types::request::{KeyRange, TxnRequest};
@@ -26,6 +27,8 @@ pub(crate) struct Snapshot<'a> {
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
+    /// `None` in the middle of a transaction.
+    pub pages: Option<&'a PageCounts>,
 }
 
 /// Keys with their versions.
@@ -88,6 +91,37 @@ impl<'a> Snapshot<'a> {
         if range.is_single() {
             return Ok(u64::from(self.get(&range.key, revision)?.is_some()));
         }
+        let count = match self.count_from_earlier_page(range, revision)? {
+            Some(count) => count,
+            None => self.count_from_index(range, revision)?,
+        };
+        if let Some(pages) = self.pages {
+            pages.record(range, revision, count);
+        }
+        Ok(count)
+    }
+
+    /// Subtracts the keys since an earlier page of the same list from that page's count.
+    fn count_from_earlier_page(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+    ) -> Result<Option<u64>, StorageError> {
+        let pages = self.pages.filter(|_| revision < self.revision && !range.is_empty());
+        let Some((start, count)) = pages.and_then(|pages| pages.find(range, revision)) else {
+            return Ok(None);
+        };
+        // The index is cheaper if few changes must be undone, or few keys remain.
+        let remaining = self.counts.at_most(&range.key, range.end());
+        let undone = (self.revision - revision).unsigned_abs().min(remaining);
+        if self.counts.at_most(&start, Some(&range.key)) > undone + 2 * BUCKET_MAX {
+            return Ok(None);
+        }
+        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), revision);
+        passed.try_fold(count, |count, key| key.map(|_| count - 1)).map(Some)
+    }
+
+    fn count_from_index(&self, range: &KeyRange, revision: i64) -> Result<u64, StorageError> {
         let now = self.counts.count(self.view, &range.key, range.end())?;
         if revision == self.revision {
             return Ok(now);
@@ -288,8 +322,8 @@ impl ReadBudget {
     }
 }
 
-/// Runs `read` within the budget, and deducts what it read. Each row is charged `row_bytes` on top
-/// of its key and value.
+/// Runs `read` within the budget, and deducts what it read. Each row is charged its key and
+/// `row_bytes`, which stands for an inline value too. A separate value is charged only if it is read.
 ///
 /// At the latest revision all replicas have the same rows, so either all of them hit the limit or
 /// none does. At older revisions they may differ, because each replica removes compacted history at
@@ -337,7 +371,8 @@ impl<V> BudgetedView<V> {
         [&self.bytes, &self.scans].iter().any(|left| left.load(atomic::Ordering::Relaxed) < 0)
     }
 
-    fn count(&self, bytes: usize) -> Result<(), StorageError> {
+    fn count(&self, space: Keyspace, key: &[u8], row: &[u8]) -> Result<(), StorageError> {
+        let bytes = if space == VALUES { row.len() } else { key.len() };
         spend(&self.bytes, (self.row_bytes + bytes as u64) as i64)
     }
 }
@@ -353,7 +388,7 @@ fn spend(left: &AtomicI64, count: i64) -> Result<(), StorageError> {
 impl<V: Deref<Target: StateView> + Send + Sync> StateView for BudgetedView<V> {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let value = self.view.get(space, key)?;
-        self.count(key.len() + value.as_ref().map_or(0, Bytes::len))?;
+        self.count(space, key, value.as_deref().unwrap_or_default())?;
         Ok(value)
     }
 
@@ -369,9 +404,9 @@ impl<V: Deref<Target: StateView> + Send + Sync> StateView for BudgetedView<V> {
         {
             return Box::new(std::iter::once(Err(error)));
         }
-        Box::new(self.view.scan(space, start, end, order).map(|row| {
+        Box::new(self.view.scan(space, start, end, order).map(move |row| {
             let (key, value) = row?;
-            self.count(key.len() + value.len())?;
+            self.count(space, &key, &value)?;
             Ok((key, value))
         }))
     }

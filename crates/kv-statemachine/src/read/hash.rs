@@ -1,11 +1,13 @@
 //! Hashes of the state, for checking that replicas are identical.
 
 use bytes::Bytes;
-use raft_storage::{Order, StorageError};
+use raft_storage::{Order, StateView, StorageError};
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, changes, ended_version, latest};
+use crate::mvcc::rows::{
+    Change, ENDED, LATEST, LEASES, Value, Version, changes, ended_version, latest,
+};
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{KvError, ReadError};
 use crate::types::request::KeyRange;
@@ -52,7 +54,7 @@ pub(crate) fn hash_kv(
         if row.kind.is_deletion() {
             if !compacted {
                 hash = crc32c::crc32c_append(hash, &codec::change(row.at, true));
-                hash = crc32c::crc32c_append(hash, &codec::key_value(&row.key, None));
+                hash = crc32c::crc32c_append(hash, &codec::deletion(&row.key));
             }
             continue;
         }
@@ -74,7 +76,10 @@ pub(crate) fn hash_kv(
             || (none_alive && alive_at(snapshot.compact_revision));
         if is_included {
             hash = crc32c::crc32c_append(hash, &codec::change(row.at, false));
-            hash = crc32c::crc32c_append(hash, &codec::key_value(&row.key, Some(&version)));
+            hash = crc32c::crc32c_append(
+                hash,
+                &codec::key_value(version.to_kv(snapshot.view, &row.key)?),
+            );
         }
     }
     Ok(HashKv {
@@ -98,8 +103,7 @@ pub(crate) fn state_hash(
         hash.row(&key, &row);
     }
     for row in snapshot.view.scan(LATEST, &[], None, Order::Ascending) {
-        let (key, row) = row?;
-        hash.row(&key, &row);
+        hash.version(snapshot.view, row?)?;
     }
     for row in snapshot.view.scan(LEASES, &[], None, Order::Ascending) {
         let (key, row) = row?;
@@ -108,8 +112,7 @@ pub(crate) fn state_hash(
     let compacted = snapshot.compact_revision.max(0);
     let ended = Change::first_of(compacted + 1).encode();
     for row in snapshot.view.scan(ENDED, &ended, None, Order::Ascending) {
-        let (id, row) = row?;
-        hash.row(&id, &row);
+        hash.version(snapshot.view, row?)?;
     }
     for row in changes(snapshot.view, Change::first_of(compacted), snapshot.revision) {
         let row = row?;
@@ -124,6 +127,20 @@ pub(crate) fn state_hash(
 struct RowHasher(XxHash3_128);
 
 impl RowHasher {
+    /// Adds a row of `latest` or `ended`, and its separate value.
+    fn version(
+        &mut self,
+        view: &dyn StateView,
+        (key, row): (Bytes, Bytes),
+    ) -> Result<(), StorageError> {
+        self.row(&key, &row);
+        let version = Version::decode("latest or ended", &row)?;
+        if matches!(version.value, Value::Separate { .. }) {
+            self.row(&[], &version.value(view)?);
+        }
+        Ok(())
+    }
+
     fn row(&mut self, key: &[u8], value: &[u8]) {
         self.0.write(&(key.len() as u64).to_be_bytes());
         self.0.write(key);

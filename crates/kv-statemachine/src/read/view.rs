@@ -12,8 +12,9 @@ use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::Overlay;
+use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
-use crate::mvcc::rows::LATEST;
+use crate::mvcc::rows::{LATEST, VALUES};
 use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
 use crate::read::hash;
 use crate::state::alarms::Alarms;
@@ -40,6 +41,9 @@ pub struct KvView {
     pub(crate) alarms: Alarms,
     pub(crate) leases: LeaseTotals,
     pub(crate) auth: AuthState,
+    pub(crate) pages: Arc<PageCounts>,
+    /// See [`KvStateMachine::set_response_limit`](crate::KvStateMachine::set_response_limit).
+    pub(crate) response_limit: u64,
 }
 
 impl KvView {
@@ -97,14 +101,14 @@ impl KvView {
         self.counts.total()
     }
 
-    /// The keyspaces whose row count is known, for
+    /// The numbers of rows that are known to be live, for
     /// [`StateStore::bytes_in_use`](raft_storage::StateStore::bytes_in_use). This is cheap.
-    pub fn row_counts(&self) -> [(Keyspace, u64); 1] {
-        [(LATEST, self.key_count())]
+    pub fn row_counts(&self) -> [(Keyspace, u64); 2] {
+        [(LATEST, self.key_count()), (VALUES, self.counts.separate_values)]
     }
 
-    /// How many bytes an operation's deletes write, since each deleted version is rewritten as
-    /// history. For ranges this is a rough, cheap estimate, and 0 if the state is not on disk. A
+    /// How many bytes an operation's deletes write, since each deleted key gets rows of
+    /// history. Large values stay in place. For ranges this is a rough, cheap estimate, and 0 if the state is not on disk. A
     /// transaction is charged for its more expensive branch.
     pub fn deletion_bytes(&self, operation: &Operation) -> u64 {
         match operation {
@@ -140,7 +144,7 @@ impl KvView {
             return self.live_bytes(&range.key, range.end());
         }
         let found = self.snapshot().get(&range.key, self.revision());
-        found.ok().flatten().map_or(0, |version| (range.key.len() + version.value.len()) as u64)
+        found.ok().flatten().map_or(0, |version| (range.key.len() + version.encode().len()) as u64)
     }
 
     fn live_bytes(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
@@ -184,7 +188,7 @@ impl KvView {
     }
 
     /// Measures what a write costs beyond its own size, before it is proposed. This reads
-    /// everything that the write would read.
+    /// all keys that the write would read.
     ///
     /// # Errors
     ///
@@ -192,7 +196,7 @@ impl KvView {
     /// [`KvError::DeletionTooLarge`](crate::KvError::DeletionTooLarge) if it touches too much or
     /// its response would be too large. Also if the disk fails.
     pub fn measure(&self, operation: &Operation) -> Result<WriteCost, ReadError> {
-        Ok(measure(self.snapshot(), operation)?)
+        Ok(measure(self.snapshot(), operation, self.response_limit)?)
     }
 
     /// Whether a cheap estimate shows that a range has few keys and little data.
@@ -228,7 +232,7 @@ impl KvView {
     }
 
     /// Computes etcd's hash of all versions up to a revision (0 for the latest). Reads every
-    /// version once, with one lookup each. `is_cancelled` is polled for each version.
+    /// version once, with a few lookups each. `is_cancelled` is polled for each version.
     ///
     /// # Errors
     ///
@@ -272,7 +276,7 @@ impl KvView {
 
     /// A hash of the logical state: revision, compact revision, all versions and deletions that are
     /// not compacted, leases, users, roles, members' attributes, and alarms. It is equal on all
-    /// replicas at the same applied index. Reads everything once, in order.
+    /// replicas at the same applied index. Reads everything once.
     ///
     /// # Errors
     ///
@@ -321,6 +325,7 @@ impl KvView {
             counts: &self.counts,
             revision: self.applied.revision,
             compact_revision: self.applied.compact_revision,
+            pages: Some(&self.pages),
         }
     }
 }

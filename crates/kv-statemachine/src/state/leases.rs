@@ -37,7 +37,7 @@ use raft_storage::{Order, StateView, StorageError};
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{LEASES, Version, corrupt};
 use crate::types::error::{Failed, KvError};
-use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_LEASE_BYTES};
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES};
 use crate::types::request::PutRequest;
 use crate::types::response::Lease;
 
@@ -202,33 +202,30 @@ pub(crate) fn move_key(
 ) -> Result<(), StorageError> {
     let lease = |version: Option<&Version>| version.map_or(0, |version| version.lease);
     let (from, to) = (lease(before), lease(after));
-    if from != to {
-        if from != 0 {
-            overlay.delete(LEASES, row_key(KEY, from.cast_unsigned(), key));
+    for (id, sign) in [(from, -1), (to, 1)].into_iter().filter(|(id, _)| *id != 0 && from != to) {
+        let row = row_key(KEY, id.cast_unsigned(), key);
+        if sign < 0 {
+            overlay.delete(LEASES, row)
+        } else {
+            overlay.put(LEASES, row, Bytes::new())
         }
-        if to != 0 {
-            overlay.put(LEASES, row_key(KEY, to.cast_unsigned(), key), Bytes::new());
-        }
-    }
-    for (version, sign) in [(before, -1), (after, 1)] {
-        let Some(version) = version.filter(|version| version.lease != 0) else { continue };
-        let corrupted = || corrupt("leases", &lease_row(version.lease));
-        let mut lease = find(overlay, version.lease)?.ok_or_else(corrupted)?;
-        let change = sign * key_bytes(key, version.value.len());
-        lease.bytes = lease.bytes.checked_add_signed(change).ok_or_else(corrupted)?;
+        let corrupted = || corrupt("leases", &lease_row(id));
+        let mut lease = find(overlay, id)?.ok_or_else(corrupted)?;
+        lease.bytes =
+            lease.bytes.checked_add_signed(sign * key_bytes(key) as i64).ok_or_else(corrupted)?;
         lease.write(overlay);
     }
     Ok(())
 }
 
-/// The size that a key with a value of this length is charged to its lease.
-fn key_bytes(key: &Bytes, value_bytes: usize) -> i64 {
-    (CHANGED_ROW_OVERHEAD as usize + key.len() + value_bytes) as i64
+/// The size that a key is charged to its lease.
+fn key_bytes(key: &Bytes) -> u64 {
+    CHANGED_ROW_OVERHEAD + key.len() as u64
 }
 
 /// How many bytes the puts of one command add to each lease.
 #[derive(Default)]
-pub(crate) struct LeaseGrowth(BTreeMap<i64, i64>);
+pub(crate) struct LeaseGrowth(BTreeMap<i64, u64>);
 
 impl LeaseGrowth {
     /// Adds a put, and checks that one revision can still delete all keys of its lease. `previous`
@@ -243,18 +240,16 @@ impl LeaseGrowth {
         put: &PutRequest,
         previous: Option<&Version>,
     ) -> Result<(), Failed> {
-        let kept = |is_kept: bool| previous.filter(|_| is_kept);
-        let id = kept(put.ignore_lease).map_or(put.lease, |previous| previous.lease);
-        if id == 0 {
+        if put.lease == 0 || previous.is_some_and(|previous| previous.lease == put.lease) {
             return Ok(());
         }
-        let value = kept(put.ignore_value).map_or(&put.value, |previous| &previous.value);
-        let replaced = previous.filter(|previous| previous.lease == id);
-        let replaced = replaced.map_or(0, |previous| key_bytes(&put.key, previous.value.len()));
-        let growth = self.0.entry(id).or_default();
-        *growth += key_bytes(&put.key, value.len()) - replaced;
-        let lease = find(view, id)?.ok_or(KvError::LeaseNotFound)?;
-        let is_full = lease.bytes.saturating_add_signed(*growth) > MAX_LEASE_BYTES;
-        if is_full && *growth > 0 { Err(KvError::LeaseTooLarge.into()) } else { Ok(()) }
+        let growth = self.0.entry(put.lease).or_default();
+        *growth += key_bytes(&put.key);
+        let lease = find(view, put.lease)?.ok_or(KvError::LeaseNotFound)?;
+        if lease.bytes + *growth > MAX_TOUCHED_BYTES {
+            Err(KvError::LeaseTooLarge.into())
+        } else {
+            Ok(())
+        }
     }
 }

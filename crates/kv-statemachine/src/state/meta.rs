@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `format` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
+//! | `version` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
 //! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
@@ -29,7 +29,9 @@ use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_AUTH, MemberAttributes};
 /// The newest format version of a state that this release reads.
 const LAST_FORMAT: u32 = FORMAT_WITH_AUTH;
 
-const FORMAT_KEY: &[u8] = b"format";
+const FORMAT_KEY: &[u8] = b"version";
+/// The name of that row in stores that kept large values with their keys.
+const OLD_FORMAT_KEY: &[u8] = b"format";
 const APPLIED_KEY: &[u8] = b"applied";
 const MEMBERSHIP_KEY: &[u8] = b"membership";
 const LEASES_KEY: &[u8] = b"leases";
@@ -151,6 +153,15 @@ pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), St
 
 /// Checks that the store was written in a format that this release reads.
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
+    if view.get(META, OLD_FORMAT_KEY)?.is_some() {
+        return Err(StorageError::Rejected {
+            directory: "the key-value state".to_owned(),
+            why:
+                "it has the layout of format version 5 or earlier: take a backup with the version \
+                  that wrote it, and restore that"
+                    .to_owned(),
+        });
+    }
     let found = format(view)?;
     if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
         return Err(StorageError::Rejected {

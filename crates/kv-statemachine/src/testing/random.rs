@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raft_core::{Index, NodeId, Term};
 
+use crate::mvcc::rows::MAX_INLINE_BYTES;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::auth::{AuthChange, Caller, ROOT};
 use crate::types::permissions::{Access, Permission};
@@ -160,8 +161,11 @@ pub fn key_range(rng: &mut Rng) -> KeyRange {
     }
 }
 
+/// One in four values is just short enough to be stored inline, or just too long.
 fn value(rng: &mut Rng) -> Bytes {
-    Bytes::from(format!("{}", rng.below(20)))
+    let number = rng.below(20) as usize;
+    let length = if number < 15 { 0 } else { MAX_INLINE_BYTES + number % 2 };
+    Bytes::from(format!("{number:.<length$}"))
 }
 
 /// A random put, which may be invalid.

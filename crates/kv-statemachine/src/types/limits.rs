@@ -6,14 +6,14 @@
 //!
 //! | request | cost | limit |
 //! |---|---|---|
-//! | put | the value that it replaces becomes history | one value |
-//! | deletion | what it deletes becomes history | [`MAX_TOUCHED_BYTES`] |
-//! | transaction that writes | what it compares, deletes and replaces | [`MAX_TOUCHED_BYTES`] in total |
+//! | put | the version that it replaces becomes history | one key |
+//! | deletion | the keys that it deletes become history | [`MAX_TOUCHED_BYTES`] |
+//! | transaction that writes | what it compares, and the ranges that it deletes | [`MAX_TOUCHED_BYTES`] in total |
 //! | | values that it rewrites (`ignore_value`) | [`MAX_REWRITTEN_BYTES`] of them |
 //! | write | what is read for its response, if a client waits for it | [`MAX_RESPONSE_BYTES`] |
 //! | read-only transaction | what it compares and reads, on one replica | [`MAX_TOUCHED_BYTES`] |
 //! | each of them | scans, which may skip many tombstones | [`MAX_SCANS`] |
-//! | put with a lease | ending the lease deletes all its keys | [`MAX_LEASE_BYTES`] of them |
+//! | put with a lease | ending the lease deletes all its keys | [`MAX_TOUCHED_BYTES`] of them |
 //! | compaction | history is removed in steps, between other commands | [`MAX_REMOVED_BYTES`] per step |
 //! | alarm | all alarms are in memory, and copied when one changes | [`MAX_ALARMS`] |
 //! | request about a lease, by a user | the keys of the lease are checked | one lookup for each permission of the user; [`MAX_LEASE_LOOKUPS`] for several leases |
@@ -24,11 +24,13 @@
 //! and it changes nothing. Usually the receiving node rejects it earlier, before it reaches the
 //! log.
 
-/// How many bytes of keys and values one request may compare, delete, replace or, if it is
-/// read-only, read. Each key is charged an extra [`READ_ROW_OVERHEAD`] or [`CHANGED_ROW_OVERHEAD`].
-/// This is enough to delete a million small keys in one request, or 250,000 keys of 1 KiB.
+/// How many bytes of keys one request may compare, delete or, if it is read-only, read. Each key is
+/// charged an extra [`READ_ROW_OVERHEAD`] or [`CHANGED_ROW_OVERHEAD`], and a large value only if it
+/// is read. So one request can delete a million keys of 100 bytes, whatever their values. A lease
+/// holds no more keys than that, since they are deleted in one revision.
 ///
-/// Until a delete is committed to the store, it takes up to three times this much memory.
+/// Until a delete is committed to the store, it takes about three times this much memory, and
+/// three copies of each value of up to 256 bytes.
 pub const MAX_TOUCHED_BYTES: u64 = 384 << 20;
 
 /// How many scans of the latest keys one request may run to find what it touches, and again to
@@ -39,19 +41,19 @@ pub const MAX_TOUCHED_BYTES: u64 = 384 << 20;
 /// proportion to a longer list, so only nested transactions can reach it.
 pub const MAX_SCANS: u64 = 512;
 
-/// How many bytes of values a transaction may rewrite with `ignore_value`. Each value is written
-/// both as history and as the new version. Each key is charged an extra [`CHANGED_ROW_OVERHEAD`].
+/// How many bytes of values a transaction may rewrite with `ignore_value`.
 pub const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 
 /// How many bytes of keys and values ranges and `prev_kv` may read for the response to a write.
-/// Each key is charged an extra [`READ_ROW_OVERHEAD`]. The apply thread does these reads, and only
-/// if a client is waiting for the response.
+/// Each key is charged an extra [`READ_ROW_OVERHEAD`], which stands for a value of up to 256 bytes. The apply thread does these reads, and only
+/// if a client is waiting for the response. A node with enough memory
+/// [raises this](crate::KvStateMachine::set_response_limit).
 pub const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// The charge for reading a key, on top of its key and value bytes.
+/// The charge for reading a key, on top of its own bytes.
 pub const READ_ROW_OVERHEAD: u64 = 128;
 
-/// The charge for deleting or replacing a key, on top of its key and value bytes. This is a third
+/// The charge for deleting a key, on top of its own bytes. This is a third
 /// of the memory that its rows occupy until they are committed, excluding their data.
 pub const CHANGED_ROW_OVERHEAD: u64 = 288;
 
@@ -66,10 +68,6 @@ pub const MAX_ALARMS: usize = 1000;
 /// How many bytes of events one watch stream may queue. A single revision may exceed this.
 pub const MAX_WATCH_QUEUE_BYTES: usize = 4 << 20;
 
-/// How many bytes of keys and values one lease may hold, since they are deleted in one revision.
-/// They are charged as for [`MAX_TOUCHED_BYTES`].
-pub const MAX_LEASE_BYTES: u64 = MAX_TOUCHED_BYTES;
-
 /// After this many lookups to authorize its leases, a transaction may not refer to another lease
 /// that has keys. The first lease is always checked, however many permissions the user has.
 pub const MAX_LEASE_LOOKUPS: usize = 10_000;
@@ -77,11 +75,6 @@ pub const MAX_LEASE_LOOKUPS: usize = 10_000;
 /// The maximum lease TTL in seconds, as in etcd.
 pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// A delete whose estimated on-disk size is below this many bytes is proposed without being
+/// A delete whose keys are estimated to take less than this many bytes is proposed without being
 /// measured. This is far below the limit for a delete because data on disk is compressed.
 pub(crate) const UNMEASURED_BYTES: u64 = 16 << 20;
-
-/// In the first this many steps of a transaction, a single key that is replaced or deleted is not
-/// read just to charge for its value. Most transactions are no longer than that, and reading the
-/// values would double their cost.
-pub(crate) const UNCOUNTED_STEPS: usize = 8;

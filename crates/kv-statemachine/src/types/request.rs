@@ -9,7 +9,7 @@ use crate::types::alarm::AlarmRequest;
 use crate::types::auth::AuthChange;
 
 /// The format version of a new store, and the oldest one that this release reads.
-pub(crate) const FIRST_FORMAT: u32 = 3;
+pub const FIRST_FORMAT: u32 = 3;
 
 /// The format version that added users and roles. An older release would let everyone in.
 pub(crate) const FORMAT_WITH_AUTH: u32 = 4;

@@ -212,7 +212,7 @@ pub struct Lease {
     /// The value of the replicated clock when the `renewed_at` entry was applied.
     pub(crate) tick: u64,
     /// The total size of its keys, as charged to a delete. At most
-    /// [`MAX_LEASE_BYTES`](super::limits::MAX_LEASE_BYTES).
+    /// [`MAX_TOUCHED_BYTES`](super::limits::MAX_TOUCHED_BYTES).
     pub(crate) bytes: u64,
 }
 

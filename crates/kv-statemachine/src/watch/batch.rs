@@ -209,14 +209,14 @@ fn read_event(
         None => None,
     };
     let previous = previous.map(|row| Version::decode("ended", &row)).transpose()?;
-    let prev_kv = previous.map(|version| version.to_kv(key));
+    let prev_kv = previous.map(|version| version.to_kv(view, key)).transpose()?;
     if kind.is_deletion() {
         let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
         return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
     let kv = match written {
-        Some(version) => version.to_kv(key),
-        None => written_version(view, key, *at)?.0.to_kv(key),
+        Some(version) => version.to_kv(view, key)?,
+        None => written_version(view, key, *at)?.0.to_kv(view, key)?,
     };
     Ok(Event { kind: EventKind::Put, kv, prev_kv })
 }

@@ -16,7 +16,7 @@ use raft_storage::{Mutation, StorageError};
 use super::WatchConfig;
 use super::batch::{EventBatch, Plan, WatcherIndex};
 use super::queue::{Counts, Queue, WatchCounts, Watcher, lock, wake};
-use crate::mvcc::rows::{Change, LATEST, Version, changes};
+use crate::mvcc::rows::{Change, LATEST, VALUES, Value, Version, changes};
 use crate::read::view::{KvView, LatestView};
 
 /// The value of [`WatchHub::read_through`] if there are no watchers.
@@ -34,7 +34,7 @@ pub struct WatchHub {
     /// [`NO_WATCHERS`].
     read_through: AtomicI64,
     /// The rows from [`WatchHub::offer`], and their size in bytes.
-    offered: Mutex<(Vec<Bytes>, usize)>,
+    offered: Mutex<(Vec<Mutation>, usize)>,
     has_ended: AtomicBool,
     /// See [`WatchHub::set_wake`].
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -187,8 +187,19 @@ impl WatchHub {
         if watchers.is_empty() {
             return Ok(view.revision());
         }
-        let versions = rows.iter().map(|row| Version::decode("latest", row));
-        let versions = versions.collect::<Result<Vec<_>, _>>()?;
+        let (mut versions, mut values) = (Vec::new(), BTreeMap::new());
+        for row in &rows {
+            match row {
+                Mutation::Put(LATEST, _, row) => versions.push(Version::decode("latest", row)?),
+                Mutation::Put(_, id, value) => drop(values.insert(&id[..], value)),
+                Mutation::Delete(..) => {}
+            }
+        }
+        for version in &mut versions {
+            if let Some(value) = values.get(&version.written.encode()[..]) {
+                version.value = Value::Inline(Bytes::clone(value));
+            }
+        }
         let known = versions.iter().map(|version| (version.written, version)).collect();
         self.deliver(view, first, view.revision(), watchers, &known)
     }
@@ -226,11 +237,13 @@ impl WatchHub {
         }
         let (rows, bytes) = &mut *lock(&self.offered);
         for mutation in batch {
-            if let Mutation::Put(LATEST, _, row) = mutation
+            if let Mutation::Put(space @ (LATEST | VALUES), key, row) = mutation
                 && *bytes + row.len() <= MAX_OFFERED_BYTES
             {
-                *bytes += size_of::<Bytes>() + row.len();
-                rows.push(row.clone());
+                *bytes += size_of::<Mutation>() + row.len();
+                // The key of a version is not needed, and may be a slice of a large command.
+                let key = if *space == VALUES { key.clone() } else { Bytes::new() };
+                rows.push(Mutation::Put(*space, key, row.clone()));
             }
         }
     }

@@ -224,3 +224,24 @@ fn range_if_small(view: &KvView, request: &RangeRequest) -> Option<RangeResponse
     view.if_small(64 << 10, |view| view.range(request))
         .map(|it| it.expect("access in-memory store"))
 }
+
+#[test]
+fn the_pages_of_a_list_do_not_get_slower_with_the_changes_since() {
+    let mut node = Node::new();
+    let put = |prefix: &'static str| {
+        move |n| Operation::Put(PutRequest::of(format!("{prefix}{n:05}"), "v"))
+    };
+    node.run_all((0..5000).map(put("k")));
+    let mut request = RangeRequest { limit: 100, ..RangeRequest::of(KeyRange::prefix("k")) };
+    let (mut page, _) = cost_of(&node, &request);
+    request.revision = page.revision;
+    node.run_all((0..20_000).map(put("other")));
+    node.run_all((5000..6000).map(put("k")));
+    for number in 1..45 {
+        request.range.key = [&page.kvs[99].key[..], b"\0"].concat().into();
+        let rows;
+        (page, rows) = cost_of(&node, &request);
+        assert_eq!(page.count, 5000 - 100 * number);
+        assert!(rows < 300, "{rows} rows for page {number}");
+    }
+}

@@ -208,12 +208,20 @@ fn a_state_in_another_format_is_rejected() {
     for format in [2u32, 5] {
         let node = Node::new();
         let other = Bytes::copy_from_slice(&format.to_be_bytes());
-        let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"format"), other);
+        let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"version"), other);
         node.store.commit(vec![row]).unwrap();
         let error = node.restart().err().expect("open must fail").to_string();
         assert!(error.contains(&format!("format {format}")), "{error}");
         assert!(error.contains("run the version that wrote it"), "{error}");
     }
+}
+
+#[test]
+fn a_state_with_the_old_layout_is_rejected() {
+    let node = Node::new();
+    node.store.commit(vec![Mutation::Put(Keyspace(0), "format".into(), Bytes::new())]).unwrap();
+    let error = node.restart().err().expect("open must fail").to_string();
+    assert!(error.contains("take a backup"), "{error}");
 }
 
 #[test]

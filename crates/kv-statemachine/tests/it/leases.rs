@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
-use kv_statemachine::limits::MAX_LEASE_BYTES;
+use kv_statemachine::limits::MAX_TOUCHED_BYTES;
 use kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, GrantLeaseRequest, KvError,
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp, TxnRequest,
@@ -343,9 +343,9 @@ fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
     node.run(grant(1, 60)).outcome.expect("grant lease");
     let put = |n: usize, bytes: usize| PutRequest {
         lease: 1,
-        ..PutRequest::of(format!("k{n:03}"), vec![7; bytes])
+        ..PutRequest::of([format!("k{n:03}").into_bytes(), vec![7; bytes]].concat(), "")
     };
-    let max_keys = MAX_LEASE_BYTES as usize / (MIB + 1000);
+    let max_keys = MAX_TOUCHED_BYTES as usize / (MIB + 1000);
     node.run_all((0..max_keys).map(|n| Operation::Put(put(n, MIB))));
     assert_eq!(node.view().key_count(), max_keys as u64);
     let rejected = Err(KvError::LeaseTooLarge);
@@ -353,10 +353,8 @@ fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
     let two = [max_keys, max_keys + 1].map(|n| RequestOp::Put(put(n, MIB))).to_vec();
     let txn = TxnRequest { success: two, ..TxnRequest::default() };
     assert_eq!(node.run(Operation::Txn(txn)).outcome, rejected, "a transaction's puts add up");
-    let keep = PutRequest { ignore_lease: true, lease: 0, ..put(0, 3 * MIB) };
-    assert_eq!(node.run(Operation::Put(keep)).outcome, rejected);
-    assert!(node.run(Operation::Put(put(0, MIB))).outcome.is_ok(), "same size as the old value");
-    assert!(node.run(Operation::Put(put(1, 1))).outcome.is_ok(), "smaller than the old value");
+    let larger = PutRequest { value: vec![7; 3 * MIB].into(), ..put(0, MIB) };
+    assert!(node.run(Operation::Put(larger)).outcome.is_ok(), "values do not count");
     let revision = node.view().revision() + 1;
     let outcome = node.run(Operation::RevokeLease { lease: 1 }).outcome.map(|it| it.revision());
     assert_eq!(outcome, Ok(Some(revision)));

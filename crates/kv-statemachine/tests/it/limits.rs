@@ -5,8 +5,8 @@ use allocation_counter::measure;
 use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
-    Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, TxnRequest, WriteCost,
-    check_txn,
+    Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortTarget, TxnRequest,
+    WriteCost, check_txn,
 };
 use raft_core::{Entry, Index};
 use raft_storage::StateMachine;
@@ -15,8 +15,7 @@ use crate::support::Node;
 
 const MIB: usize = 1 << 20;
 
-/// This many 1 MiB keys exceed what one command may touch, even allowing for the keys in the
-/// uncounted first steps.
+/// This many 1 MiB keys exceed what one command may touch.
 const TOO_MANY: usize = MAX_TOUCHED_BYTES as usize / MIB + 12;
 
 /// etcd's limit on the number of steps in a transaction.
@@ -26,10 +25,13 @@ fn key(n: usize) -> String {
     format!("k{n:03}")
 }
 
-/// A node with more data than one command may touch.
+/// A node with more bytes of keys than one command may touch, and a large value.
 fn filled() -> Node {
     let mut node = Node::new();
-    node.run_all((0..TOO_MANY).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
+    node.run_all(
+        (0..TOO_MANY).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))),
+    );
+    node.run(Operation::Put(PutRequest::of("a", vec![7; MIB])));
     node
 }
 
@@ -58,7 +60,6 @@ fn exists(range: KeyRange) -> Compare {
 fn commands_that_touch_too_much_are_rejected() {
     let mut node = filled();
     let all = || KeyRange::prefix("k");
-    let each = |step: &dyn Fn(String) -> RequestOp| nested((0..TOO_MANY).map(key).map(step));
     let delete_part = |from: usize, to: usize| {
         RequestOp::DeleteRange(delete(KeyRange::between(key(from), key(to))))
     };
@@ -77,27 +78,19 @@ fn commands_that_touch_too_much_are_rejected() {
             Operation::Txn(nested([delete_part(0, 130), delete_part(130, TOO_MANY)])),
         ),
         (
-            "keys deleted one by one",
-            Operation::Txn(each(&|key| RequestOp::DeleteRange(delete(KeyRange::single(key))))),
-        ),
-        (
-            "keys replaced one by one",
-            Operation::Txn(each(&|key| RequestOp::Put(PutRequest::of(key, "")))),
-        ),
-        (
-            "values rewritten",
-            Operation::Txn(each(&|key| {
-                RequestOp::Put(PutRequest { ignore_value: true, ..PutRequest::of(key, "") })
-            })),
-        ),
-        (
             "a range compared",
             Operation::Txn(TxnRequest { compare: vec![exists(all())], ..TxnRequest::default() }),
         ),
         (
-            "a key compared again and again",
+            "a value compared again and again",
             Operation::Txn(TxnRequest {
-                compare: vec![exists(KeyRange::single(key(0))); TOO_MANY],
+                compare: vec![
+                    Compare {
+                        operand: CompareOperand::Value("".into()),
+                        ..exists(KeyRange::single("a"))
+                    };
+                    TOO_MANY
+                ],
                 ..TxnRequest::default()
             }),
         ),
@@ -125,15 +118,42 @@ fn commands_that_touch_too_much_are_rejected() {
         let portion = Operation::Txn(nested([delete_part(from, to)]));
         assert!(node.run(portion).outcome.is_ok(), "smaller ranges are allowed");
     }
-    assert_eq!(node.view().key_count(), 0);
+    assert_eq!(node.view().key_count(), 1);
 }
 
-/// Typical cleanups, with 100 bytes for each key and its metadata.
 #[test]
-fn an_ordinary_cleanup_is_one_deletion() {
-    for (keys, value_bytes) in [(1_000_000, 0), (250_000, 1024), (100_000, 2048)] {
-        assert!(keys * (CHANGED_ROW_OVERHEAD + 100 + value_bytes) <= MAX_TOUCHED_BYTES, "{keys}");
+fn a_million_keys_of_100_bytes_are_one_deletion() {
+    const { assert!(1_000_000 * (CHANGED_ROW_OVERHEAD + 100) <= MAX_TOUCHED_BYTES) };
+}
+
+#[test]
+fn only_requests_that_need_large_values_read_them() {
+    let mut node = Node::new();
+    node.run_all((0..100).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
+    let all = || RangeRequest::of(KeyRange::prefix("k"));
+    for request in [
+        RangeRequest { keys_only: true, ..all() },
+        RangeRequest { count_only: true, ..all() },
+        RangeRequest { min_mod_revision: 101, ..all() },
+        RangeRequest { limit: 1, sort_target: SortTarget::Mod, ..all() },
+    ] {
+        assert!(
+            node.view().if_small(2 * MIB as u64, |view| view.range(&request)).is_some(),
+            "{request:?}"
+        );
     }
+    let replace = nested((0..50).map(|n| RequestOp::Put(PutRequest::of(key(n), ""))));
+    for operation in
+        [Operation::Txn(replace), Operation::DeleteRange(delete(KeyRange::prefix("k")))]
+    {
+        let memory = measure(|| assert!(node.run(operation).outcome.is_ok()));
+        assert!(memory.bytes_total < MIB as u64, "{} bytes", memory.bytes_total);
+    }
+    let values = |node: &Node| node.rows().iter().filter(|(space, ..)| *space == "values").count();
+    assert_eq!(values(&node), 100);
+    node.run(Operation::Compact(CompactRequest { revision: node.view().revision() }));
+    node.finish_compaction();
+    assert_eq!(values(&node), 0);
 }
 
 /// Small keys need more memory than their size, and are charged for it.
@@ -210,7 +230,7 @@ fn a_response_that_is_too_large_has_only_the_revision() {
 fn filtered_ranges_count_all_keys_that_they_read() {
     let mut node = Node::new();
     let keys = MAX_RESPONSE_BYTES as usize / MIB + 1;
-    node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
+    node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))));
     let all = || RangeRequest::of(KeyRange::prefix("k"));
     let latest = node.view().revision();
     for (form, range) in [
@@ -234,10 +254,10 @@ fn previous_values_count_for_the_response_limit() {
     node.run_all((0..keys).map(|n| Operation::Put(put(n))));
     let puts = nested((0..keys).map(|n| RequestOp::Put(PutRequest { value: "".into(), ..put(n) })));
     let all = DeleteRangeRequest { prev_kv: true, ..delete(KeyRange::prefix("k")) };
-    let deletion =
+    let in_txn =
         TxnRequest { success: vec![RequestOp::DeleteRange(all.clone())], ..TxnRequest::default() };
     for (form, operation) in [
-        ("ranges deleted in a transaction", Operation::Txn(deletion)),
+        ("ranges deleted in a transaction", Operation::Txn(in_txn)),
         ("a range deleted", Operation::DeleteRange(all)),
         ("keys replaced", Operation::Txn(puts)),
     ] {
@@ -248,6 +268,9 @@ fn previous_values_count_for_the_response_limit() {
         assert_eq!(outcome, Ok(Response::TooLarge { revision }), "{form}");
         node.run_all((0..keys).map(|n| Operation::Put(put(n))));
     }
+    node.machine.set_response_limit(2 * MAX_RESPONSE_BYTES);
+    let all = Operation::DeleteRange(deletion(KeyRange::prefix("k"), true));
+    assert!(matches!(node.run(all).outcome, Ok(Response::DeleteRange(_))));
 }
 
 /// A scan must skip every tombstone, so the number of scans is limited even if they find nothing.
@@ -352,6 +375,7 @@ fn rewritten_values_are_measured() {
         of(64),
         "no more than the limit is ever rewritten"
     );
+    assert_eq!(node.run(txn(vec![], steps(65))).outcome, Err(KvError::TooLarge));
 }
 
 /// The largest value that a put may write.
@@ -385,7 +409,7 @@ fn applied_commands_do_not_stay_in_memory() {
     let mut node = Node::new();
     let mut commands = Vec::new();
     for n in 0..2000 {
-        let entry = node.entry(Operation::Put(PutRequest::of(format!("k{n:04}"), vec![7; 500])));
+        let entry = node.entry(Operation::Put(PutRequest::of(format!("k{n:04}"), vec![7; 250])));
         commands.push(entry.payload.clone());
         node.apply(&[entry]).expect("access in-memory store");
     }

@@ -3,11 +3,13 @@
 
 mod against_model;
 mod backups;
+mod codec;
 mod cost;
 mod determinism;
 mod errors;
 mod leases;
 mod limits;
+mod prefix_summaries;
 mod prefixes;
 mod readers;
 mod scripts;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use balsa::api::{Listeners, Metrics, Options, Server};
-use balsa::{Client, ClientLimits, Node, NodeBuilder};
+use balsa::{Client, ClientLimits, MemoryLimit, Node, NodeBuilder};
 use bench::process::loopback;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -19,6 +19,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// With this memory limit, the largest response has 64 MiB.
+const MEMORY_BYTES: u64 = 14 * (64 << 20);
 
 /// Waits until the condition is true.
 pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
@@ -88,6 +91,7 @@ impl TestServer {
         let mut builder = Node::builder()
             .data_dir(directory.path())
             .state_in_memory()
+            .memory_limit(MemoryLimit::of(MEMORY_BYTES))
             .observer(Arc::clone(&metrics) as _)
             .client_limits(ClientLimits {
                 request_bytes: options.request_bytes,

@@ -22,9 +22,8 @@ use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, peak_memory, run_a
 /// The size of one value in bytes.
 const VALUE_BYTES: usize = 1 << 20;
 
-/// Key counts above and below the per-command limit.
+/// More values than one request may read.
 const KEYS: usize = MAX_TOUCHED_BYTES as usize / VALUE_BYTES + 12;
-const ALLOWED_KEYS: usize = KEYS - 20;
 
 /// How many values one command may rewrite, as a put with `ignore_value` does.
 const ALLOWED_REWRITES: usize = MAX_REWRITTEN_BYTES as usize / VALUE_BYTES - 1;
@@ -37,7 +36,7 @@ const ALLOWED_SMALL_KEYS: usize = SMALL_KEYS / 3 * 2;
 /// The memory for the store's cache and buffers, in bytes.
 const STORE_BYTES: u64 = 768 << 20;
 
-/// A node's memory limit, in bytes. A command's keys and values are in memory up to three times: as
+/// A node's memory limit, in bytes. A command's keys are in memory up to three times: as
 /// read, as history, and in the write batch.
 const MAX_MEMORY_BYTES: u64 = 3 * MAX_TOUCHED_BYTES + STORE_BYTES;
 
@@ -59,7 +58,7 @@ async fn expensive_small_requests_use_limited_memory_with_many_small_keys() {
 /// Sends all expensive requests. No node may exceed the memory limit, even during crash recovery.
 async fn send_expensive_requests(small_keys: usize) {
     let _alone = run_alone();
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = TestCluster::start(3, &["--memory-limit=512MiB"]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     for number in 0..KEYS {
@@ -84,8 +83,7 @@ async fn send_expensive_requests(small_keys: usize) {
         connection.txn(txn(steps), STEP_TIMEOUT).await.expect("txn");
     }
     // Ranges with the number of keys that are deleted, or `None` if the deletion is rejected.
-    let mut deletions =
-        vec![(key(0), key(KEYS), None), (key(0), key(ALLOWED_KEYS), Some(ALLOWED_KEYS))];
+    let mut deletions = vec![(key(0), key(KEYS), Some(KEYS))];
     if small_keys > 0 {
         let allowed = (small_key(0), small_key(ALLOWED_SMALL_KEYS), Some(ALLOWED_SMALL_KEYS));
         deletions.extend([(small_key(0), small_key(small_keys), None), allowed]);
@@ -155,15 +153,12 @@ fn transactions() -> Vec<(&'static str, TxnRequest, Option<Code>)> {
         let ignore_value = true;
         Request::RequestPut(PutRequest { key: key(number), ignore_value, ..Default::default() })
     };
-    let delete = |number| {
-        Request::RequestDeleteRange(DeleteRangeRequest { key: key(number), ..Default::default() })
-    };
     let is_there = Compare {
         result: CompareResult::Greater.into(),
-        target: CompareTarget::Version.into(),
+        target: CompareTarget::Value.into(),
         key: "k".into(),
         range_end: "l".into(),
-        target_union: Some(TargetUnion::Version(0)),
+        target_union: Some(TargetUnion::Value(Default::default())),
     };
     let compared = TxnRequest { compare: vec![is_there; 100], ..TxnRequest::default() };
     let large = Request::RequestPut(PutRequest {
@@ -180,8 +175,6 @@ fn transactions() -> Vec<(&'static str, TxnRequest, Option<Code>)> {
     vec![
         ("everything read", txn([vec![not_written], read_all].concat()), REJECTED),
         ("values written again", nested(0..KEYS, keep), REJECTED),
-        ("values replaced", nested(0..KEYS, |number| put(key(number), "")), REJECTED),
-        ("keys deleted", nested(0..KEYS, delete), REJECTED),
         ("everything compared", compared, REJECTED),
         (
             "its own write read",

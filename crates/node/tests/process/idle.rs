@@ -139,7 +139,7 @@ async fn cancel_calls(endpoint: &str, calls: usize, random: &mut Random) {
 /// Waits until a node has no requests in flight.
 async fn wait_for_no_open_requests(cluster: &TestCluster, node: usize) {
     for gauge in
-        ["balsa_open_requests", "balsa_open_request_bytes", "etcd_server_proposals_pending"]
+        ["balsa_open_requests", "balsa_memory_waiting_requests", "etcd_server_proposals_pending"]
     {
         until(gauge, async || cluster.metric(node, gauge).await == 0.0).await;
     }

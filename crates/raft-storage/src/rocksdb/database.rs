@@ -176,6 +176,17 @@ impl Database {
         self.sum("rocksdb.num-immutable-mem-table")
     }
 
+    /// Whether flushes and compactions are keeping up, so that one more flush delays no commit.
+    /// RocksDB slows writes down at 20 files in level 0.
+    pub(super) fn can_flush_without_stall(&self) -> Result<bool, StorageError> {
+        let newest = |family| self.property_of(family, "rocksdb.num-files-at-level0");
+        let most = self
+            .families()
+            .map(newest)
+            .try_fold(0, |most, files| files.map(|files| files.max(most)))?;
+        Ok(most < 8 && self.immutable_memtables()? == 0)
+    }
+
     /// The number of failed flushes and compactions.
     pub(super) fn background_errors(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.background-errors")
@@ -243,7 +254,7 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
         directory: directory.display().to_string(),
         why: format!(
             "it was written with the keyspaces {found:?}, not {wanted:?}; \
-             run the version that wrote it"
+             take a backup with the version that wrote it, and restore that"
         ),
     })
 }

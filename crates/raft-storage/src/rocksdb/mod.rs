@@ -53,7 +53,7 @@ use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::compaction::compact;
 use self::database::{Database, RocksView, corrupt};
 use self::directory::failed;
-use self::options::Setup;
+use self::options::{MAX_TOMBSTONES, Setup};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
@@ -102,6 +102,8 @@ pub struct RocksState {
     root: PathBuf,
     storage_id: u64,
     names: Arc<Vec<String>>,
+    /// The numbers of the [`RocksOptions::scanned_keyspaces`].
+    scanned: Vec<u8>,
     setup: Setup,
     current: Mutex<Arc<Database>>,
     writer: Mutex<Writer>,
@@ -120,6 +122,8 @@ struct Writer {
     pin: Weak<PinnedState>,
     /// An upper bound on the memtable memory used by commits since the last pin, in bytes.
     bytes_since_pin: u64,
+    /// The deletes in scanned keyspaces since they last caused a flush.
+    tombstones: usize,
     /// Whether a manual compaction is running. It may flush the memtables at any time, so a pinned
     /// state is captured immediately.
     is_compacting: bool,
@@ -165,6 +169,11 @@ impl RocksState {
             root: directory.to_owned(),
             storage_id,
             names,
+            scanned: (0..=u8::MAX)
+                .zip(keyspaces)
+                .filter(|(_, name)| setup.is_scanned(name))
+                .map(|(at, _)| at)
+                .collect(),
             setup,
             current: Mutex::new(Arc::new(database)),
             writer: Mutex::new(Writer {
@@ -172,6 +181,7 @@ impl RocksState {
                 pointer,
                 pin,
                 bytes_since_pin: 0,
+                tombstones: 0,
                 is_compacting: false,
             }),
             compaction_lock: Mutex::new(()),
@@ -232,10 +242,20 @@ impl StateStore for RocksState {
         self.guarded(|writer| {
             writer.bytes_since_pin =
                 writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
-            if writer.bytes_since_pin > self.setup.bytes_before_flush() {
+            let is_tombstone = |mutation: &&Mutation| {
+                matches!(mutation, Mutation::Delete(Keyspace(at), _) if self.scanned.contains(at))
+            };
+            writer.tombstones += batch.iter().filter(is_tombstone).count();
+            let has_many_tombstones = writer.tombstones >= MAX_TOMBSTONES;
+            if has_many_tombstones || writer.bytes_since_pin > self.setup.bytes_before_flush() {
                 writer.capture_pin();
             }
-            self.database().commit(batch)
+            self.database().commit(batch)?;
+            if has_many_tombstones && self.database().can_flush_without_stall()? {
+                writer.tombstones = 0;
+                return self.database().flush(false);
+            }
+            Ok(())
         })
     }
 

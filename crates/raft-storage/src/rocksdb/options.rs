@@ -21,6 +21,9 @@ pub struct RocksOptions {
     /// The keyspaces with many point lookups. A Bloom filter skips most SST files that do not
     /// contain the key. Unknown names are ignored.
     pub bloom_filter_keyspaces: Vec<String>,
+    /// The keyspaces whose scans must not slow down after many deletes. Their tombstones are flushed
+    /// and compacted away soon, at the price of more writes. Unknown names are ignored.
+    pub scanned_keyspaces: Vec<String>,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
     /// space. Otherwise the first compaction after startup could fill a nearly full disk.
@@ -35,6 +38,7 @@ impl Default for RocksOptions {
             background_jobs: 2,
             max_open_files: 512,
             bloom_filter_keyspaces: Vec::new(),
+            scanned_keyspaces: Vec::new(),
             compactions_wait_for_space: false,
         }
     }
@@ -42,6 +46,10 @@ impl Default for RocksOptions {
 
 /// Bloom filter bits per key. Ten bits give a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
+
+/// The memtables are flushed once scanned keyspaces have this many tombstones in them. A file is
+/// compacted if it has that many among twice as many adjacent rows.
+pub(super) const MAX_TOMBSTONES: usize = 10_000;
 
 /// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
 /// extra one, which must not stall commits.
@@ -93,6 +101,11 @@ impl Setup {
     /// the memtable size, to allow for per-row overhead.
     pub(super) fn bytes_before_flush(&self) -> u64 {
         self.memtable_size() / 2
+    }
+
+    /// See [`RocksOptions::scanned_keyspaces`].
+    pub(super) fn is_scanned(&self, name: &str) -> bool {
+        self.options.scanned_keyspaces.iter().any(|scanned| scanned == name)
     }
 
     /// The size of a memtable, in bytes.
@@ -165,6 +178,13 @@ impl Setup {
         options.set_target_file_size_base(self.memtable_size());
         options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * self.memtable_size());
         options.set_max_compaction_bytes(self.compaction_bytes());
+        if self.is_scanned(name) {
+            options.add_compact_on_deletion_collector_factory(
+                2 * MAX_TOMBSTONES,
+                MAX_TOMBSTONES,
+                0.0,
+            );
+        }
         options.set_disable_auto_compactions(!self.compactions_at_start());
         options
     }

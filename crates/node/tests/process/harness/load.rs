@@ -183,7 +183,10 @@ async fn write_until_stopped(
             break;
         }
         let key = Bytes::from(format!("{name}/{number:07}"));
-        let value = Bytes::from(format!("value of {name}/{number}, sent to node {node}"));
+        // Every fourth value is too long to be stored inline.
+        let length = if number % 4 == 0 { 300 } else { 0 };
+        let value = format!("value of {name}/{number}, sent to node {node}");
+        let value = Bytes::from(format!("{value:.<length$}"));
         let request =
             PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
         let response = shared.connection(client, node).put(request, timeout).await;

@@ -42,15 +42,15 @@ async fn a_quiet_client_is_not_hurt_by_abuse_of_all_targets_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 15 minutes, and needs an idle machine; run by `make test-long`"]
+#[ignore = "takes 10 minutes, and needs an idle machine; run by `make test-long`"]
 async fn a_quiet_client_is_not_delayed_by_abuse_of_any_target() {
     let _alone = run_alone();
     let mut test = Test::start(false).await;
-    test.abuse_by_protocol(Duration::from_secs(10)).await;
+    test.abuse_by_protocol(Duration::from_secs(5)).await;
     for target in test.targets.clone() {
         for abuse in Abuse::ALL {
             let name = format!("{abuse:?} {:?} {}", target.protocol, target.path);
-            test.abuse(name, abuse, vec![target.clone()], Duration::from_millis(1500)).await;
+            test.abuse(name, abuse, vec![target.clone()], Duration::from_secs(1)).await;
         }
     }
     test.delete_many_keys().await;
@@ -58,11 +58,11 @@ async fn a_quiet_client_is_not_delayed_by_abuse_of_any_target() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 2 minutes, and needs an idle machine; run by `make test-long`"]
+#[ignore = "takes a minute, and needs an idle machine; run by `make test-long`"]
 async fn a_user_is_not_delayed_by_abuse_without_a_login() {
     let _alone = run_alone();
     let mut test = Test::start(true).await;
-    test.abuse_by_protocol(Duration::from_secs(8)).await;
+    test.abuse_by_protocol(Duration::from_secs(5)).await;
     test.finish(true).await;
 }
 

@@ -428,7 +428,7 @@ pub const FLAGS: &[Flag] = &[
         "memory-limit",
         Text,
         "auto",
-        "memory that the process may use, such as 512MiB; auto: the cgroup's limit or the machine's",
+        "memory that the process may use, at least 128MiB; auto: that of its cgroup or machine",
     ),
     implemented(
         "disk-reserve-bytes",
