@@ -11,7 +11,7 @@ use crate::frame::Lane;
 
 /// The newest format version that this release knows. A release that adds something to the messages
 /// between nodes, to the log or to the state raises it by one (docs/upgrades.md).
-pub const FORMAT_VERSION: u32 = 6;
+pub const FORMAT_VERSION: u32 = 7;
 
 /// The oldest format version that this release works with. Two nodes connect if their protocol
 /// versions differ by at most one, that is, if their format versions are equal or adjacent.
