@@ -1,12 +1,14 @@
 //! Logs slow requests with etcd's two messages, and says who sent them.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_service::server::SMALL_BYTES;
 use kv_statemachine::KeyRange;
+
+use crate::clients::lock;
 
 /// At most this many lines per message are logged in each interval, and one per client. So a single
 /// client cannot hide the others.
@@ -81,7 +83,7 @@ impl SlowLog {
             ("request stats", total, thresholds.unary),
         ];
         for ((message, took, expected), window) in checks.into_iter().zip(&self.0) {
-            let window = || window.lock().unwrap_or_else(PoisonError::into_inner);
+            let window = || lock(window);
             if took > expected
                 && let Some(suppressed) = window().admit(Instant::now(), remote)
             {

@@ -147,6 +147,6 @@ pub(crate) fn write_change(
     if let Some(ended) = ended {
         overlay.put(ENDED, id.clone(), ended.encode());
     }
-    let ends_value = ended.is_some_and(|old| matches!(old.value, Value::Separate { .. }));
+    let ends_value = ended.is_some_and(Version::is_large);
     overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, key }.encode());
 }

@@ -5,9 +5,7 @@ use raft_storage::{Order, StateView, StorageError};
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{
-    Change, ENDED, LATEST, LEASES, Value, Version, changes, ended_version, latest,
-};
+use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes, ended_version, latest};
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{KvError, ReadError};
 use crate::types::request::KeyRange;
@@ -135,7 +133,7 @@ impl RowHasher {
     ) -> Result<(), StorageError> {
         self.row(&key, &row);
         let version = Version::decode("latest or ended", &row)?;
-        if matches!(version.value, Value::Separate { .. }) {
+        if version.is_large() {
             self.row(&[], &version.value(view)?);
         }
         Ok(())
