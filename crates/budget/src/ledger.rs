@@ -7,7 +7,7 @@ use crate::{Limits, Usage};
 
 /// The reserve is divided among at least this many accounts, so that the first ones leave some of
 /// it to those that are opened later.
-const MIN_ALLOWANCES: usize = 16;
+const MIN_ACCOUNTS: usize = 16;
 
 /// The place of a waiting request.
 pub type Ticket = u64;
@@ -196,11 +196,11 @@ impl Ledger {
     }
 
     fn fits_in_reserve(&self, id: usize, amount: u64) -> bool {
-        let accounts = (self.accounts.len() - self.vacant.len()).max(MIN_ALLOWANCES);
-        let allowance = self.limits.reserve / accounts as u64;
+        let accounts = (self.accounts.len() - self.vacant.len()).max(MIN_ACCOUNTS);
+        let quota = self.limits.reserve / accounts as u64;
         let held = self.accounts[id].held.reserve.saturating_add(amount);
         held <= self.limits.minimum
-            || (held <= allowance && self.total.reserve + amount <= self.limits.reserve)
+            || (held <= quota && self.total.reserve + amount <= self.limits.reserve)
     }
 
     /// Serves all requests that fit, after a change to the account `changed`.

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   ├──────────────── common part ────────────────┤├── reserve ──┤
-//!    waiting accounts take turns,                   an equal allowance
+//!    waiting accounts take turns,                   an equal quota
 //!    and none starts beyond its share               for every account
 //! ```
 //!
@@ -15,7 +15,7 @@
 //! - **Shares.** An account that holds its share waits, even if the pool has room. So one client
 //!   cannot take everything, yet a single request may be as large as the common part.
 //! - **The reserve** serves a request that the common part cannot serve now, if it fits in the
-//!   account's allowance. So a client that needs little never waits for those that need much.
+//!   account's quota. So a client that needs little never waits for those that need much.
 //!
 //! To avoid deadlocks, never wait for a pool while holding one of its permits. Something that grows
 //! uses a [`Meter`], which never waits. If the meter fails, release everything, wait for the larger
@@ -25,12 +25,10 @@
 //! simulator.
 //!
 //! ```
-//! let pool = budget::Pool::new(budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 });
-//! let (alice, bob) = (pool.account(), pool.account());
-//! let permit = alice.try_acquire(80).expect("the pool is empty");
-//! assert!(bob.try_acquire(30).is_none());
-//! drop(permit);
-//! assert!(bob.try_acquire(30).is_some());
+//! let pool = budget::Pool::new(budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0
+//! }); let (alice, bob) = (pool.account(), pool.account()); let permit =
+//! alice.try_acquire(80).expect("the pool is empty"); assert!(bob.try_acquire(30).is_none());
+//! drop(permit); assert!(bob.try_acquire(30).is_some());
 //! ```
 
 mod ledger;
@@ -207,9 +205,9 @@ impl Permit {
 
     /// Changes the size if that needs no waiting. Shrinking always succeeds.
     ///
-    /// Growing fails if it would delay a request that waits. It also fails if the account's other permits exceed what is
-    /// still free (dynamic thresholds: Choudhury and Hahne, 1998). So clients that never release
-    /// their permits leave room for a newcomer.
+    /// Growing fails if it would delay a request that waits. It also fails if the account's other
+    /// permits exceed what is still free (dynamic thresholds: Choudhury and Hahne, 1998). So
+    /// clients that never release their permits leave room for a newcomer.
     pub fn try_resize(&mut self, amount: u64) -> bool {
         let Permit { account, holding } = self;
         match account {

@@ -100,12 +100,12 @@ fn an_account_with_its_share_delays_only_itself() {
 }
 
 #[test]
-fn the_reserve_has_an_allowance_for_every_account() {
+fn the_reserve_has_a_quota_for_every_account() {
     let pool = pool(100, 160, 100);
     let (greedy, quiet) = (pool.account(), pool.account());
     let _all: Vec<_> = [100, 10, 10].map(|amount| Request::new(&greedy, amount)).into();
     assert_eq!((greedy.held(), pool.usage().waiting), (110, 1));
-    let first = quiet.try_acquire(10).expect("it is within the allowance");
+    let first = quiet.try_acquire(10).expect("it is within the quota");
     let mut second = Request::new(&quiet, 10);
     assert!(!second.is_served());
     drop(first);

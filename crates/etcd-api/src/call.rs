@@ -7,9 +7,9 @@
 //!                                 ├────────── pool `responses` ──────────┤
 //! ```
 //!
-//! The connection creates the [`Call`] and puts it into the request's extensions. Whoever builds a
-//! response leaves its permit with the call, and the connection attaches the permit to the bytes that
-//! it sends ([`Chunk`]). So a permit lives exactly as long as those bytes.
+//! The connection creates the [`Call`] and puts it into the request's extensions. The service that
+//! builds a response leaves its permit with the call, and the connection attaches the permit to the
+//! bytes that it sends ([`Chunk`]). So a permit lives exactly as long as those bytes.
 //!
 //! A client could hold these permits forever by not sending or not reading. So a call that makes no
 //! progress while others wait is ended; see [`Stall`].
@@ -33,7 +33,8 @@ use crate::clients::{ClientConnection, Count, lock};
 use crate::slow::Summary;
 use crate::status;
 
-/// The memory of a call apart from its headers, in bytes: its task, and a small request or response.
+/// The memory of a call apart from its headers, in bytes: its task, and a small request or
+/// response.
 pub const CALL_BYTES: u64 = 12 << 10;
 /// The same for a call that stays open, which has buffers in both directions.
 const LONG_LIVED_BYTES: u64 = 24 << 10;
@@ -167,8 +168,8 @@ impl Call {
 
     /// Waits until the request may take this many bytes in total.
     ///
-    /// A long-lived call never returns its permit, so others must not wait for it. It takes the memory
-    /// for its largest message from the pool for calls instead.
+    /// A long-lived call never returns its permit, so others must not wait for it. It takes the
+    /// memory for its largest message from the pool for calls instead.
     ///
     /// # Errors
     ///
@@ -198,8 +199,8 @@ impl Call {
         Ok(())
     }
 
-    /// Like [`Call::reserve_request`], for a request of `bytes` that takes `extra` more once its many
-    /// fields are decoded.
+    /// Like [`Call::reserve_request`], for a request of `bytes` that takes `extra` more once its
+    /// many fields are decoded.
     ///
     /// # Errors
     ///
@@ -330,8 +331,8 @@ const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 /// A stream may get nothing for this many periods while its connection is busy with other streams.
 const SHARED_PERIODS: u32 = 10;
 
-/// Detects a transfer that makes no progress while others wait for its memory. While nobody waits, a
-/// client may be as slow as it likes.
+/// Detects a transfer that makes no progress while others wait for its memory. While nobody waits,
+/// a client may be as slow as it likes.
 #[derive(Debug, Default)]
 pub struct Stall(Option<Period>);
 
@@ -345,8 +346,9 @@ struct Period {
 }
 
 impl Stall {
-    /// Call this while the transfer is blocked, with the bytes that it and its whole connection have
-    /// moved so far. Returns whether to end it; otherwise the task is woken for the next check.
+    /// Call this while the transfer is blocked, with the bytes that it and its whole connection
+    /// have moved so far. Returns whether to end it; otherwise the task is woken for the next
+    /// check.
     pub fn poll(
         &mut self,
         context: &mut Context<'_>,

@@ -60,8 +60,8 @@ impl Incoming {
         }
     }
 
-    /// Restarts the time limits: for the next message, or after the server has made the client wait. A
-    /// short call has only one message, so this happens once.
+    /// Restarts the time limits: for the next message, or after the server has made the client
+    /// wait. A short call has only one message, so this happens once.
     pub fn restart(&mut self) {
         if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
             self.limits = None;
@@ -201,8 +201,8 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 
 /// Responds with a stream of messages that may be large.
 ///
-/// tonic would keep a buffer as large as the largest message for as long as the stream is open. So it
-/// gets an empty stream, and [`take_stream`] replaces its body.
+/// tonic would keep a buffer as large as the largest message for as long as the stream is open. So
+/// it gets an empty stream, and [`take_stream`] replaces its body.
 pub fn stream_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<BoxStream<M>> {

@@ -57,7 +57,8 @@ pub fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("timed out receiving the request; send it again")
 }
 
-/// The status for a request with so many fields that it can never be decoded within the memory limit.
+/// The status for a request with so many fields that it can never be decoded within the memory
+/// limit.
 pub fn too_many_fields() -> Status {
     Status::invalid_argument(format!(
         "{}: it has too many operations for this member's memory limit",

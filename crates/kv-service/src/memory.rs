@@ -52,8 +52,8 @@ impl MemoryLimit {
         self.0 / 8
     }
 
-    /// The size of one of the state's write buffers, in bytes, unless that exceeds its default. Under
-    /// load there are about eight.
+    /// The size of one of the state's write buffers, in bytes, unless that exceeds its default.
+    /// Under load there are about eight.
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
     }

@@ -48,8 +48,8 @@ const MAX_WINDOW: u32 = (1 << 31) - 1;
 /// much of a request may queue while it waits for memory.
 const WINDOW_DIVISOR: u64 = 2048;
 
-/// `h2` counts 256 bytes for each small frame that is not taken yet, and closes the connection above
-/// this many. A turn reads far fewer, but a stream's task may run late.
+/// `h2` counts 256 bytes for each small frame that is not taken yet, and closes the connection
+/// above this many. A turn reads far fewer, but a stream's task may run late.
 const FRAME_BUDGET_BYTES: usize = 32 << 20;
 
 /// The maximum size of a request's headers, in bytes.
@@ -166,7 +166,8 @@ async fn serve_stream(
         let is_empty = body.is_end_stream();
         let mut stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
         if !is_empty && send_body(body, &mut stream, &call).await.is_none() {
-            // gRPC clients report this as `Internal`, after which etcd's client resumes its watches.
+            // gRPC clients report this as `Internal`, after which etcd's client resumes its
+            // watches.
             stream.send_reset(Reason::INTERNAL_ERROR);
         }
         Some(())
@@ -257,8 +258,8 @@ struct Queue {
     reader: Option<Waker>,
 }
 
-/// Bytes of a request that the service has taken. The client may send more once they are dropped, so
-/// a request that waits holds at most one window.
+/// Bytes of a request that the service has taken. The client may send more once they are dropped,
+/// so a request that waits holds at most one window.
 struct Taken {
     data: Vec<u8>,
     window: FlowControl,

@@ -45,7 +45,8 @@ use stream::ClientStream;
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in bytes.
+/// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in
+/// bytes.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// Handles the connections of one socket.

@@ -20,8 +20,8 @@ const FRAME_HEAD_BYTES: usize = 9;
 /// A longer frame is invalid, which the HTTP/2 library then reports.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 
-/// How many more bytes may be read. At zero, reading is pending and no task is woken: whoever lowers
-/// the credit must poll again after raising it.
+/// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
+/// lowers the credit must poll again after raising it.
 pub type ReadCredit = Arc<AtomicUsize>;
 
 #[derive(Debug)]

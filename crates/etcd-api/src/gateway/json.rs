@@ -78,7 +78,8 @@ impl JsonMessages {
         convert(bytes + extra, || to_message(&self.kind, &json)).map(Some)
     }
 
-    /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has declared its length.
+    /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has
+    /// declared its length.
     async fn add(&mut self, data: Bytes) -> Result<(), Status> {
         let length = (self.received.len() + data.len()) as u64;
         if self.incoming.call.is_long_lived() {

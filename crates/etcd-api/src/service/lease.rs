@@ -131,10 +131,10 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// A stream's own memory covers this many renewals and their responses. Each further step takes
-/// [`STEP_BYTES`].
-const RENEWALS_PER_STEP: u64 = 32;
-const STEP_BYTES: u64 = 4 << 10;
+/// A stream's permit grows in blocks of this many renewals. The first block is part of its call.
+const BLOCK_RENEWALS: u64 = 32;
+/// The memory for a block's renewals and responses, in bytes.
+const BLOCK_BYTES: u64 = 4 << 10;
 
 /// A keep-alive stream. It renews all leases whose requests have arrived in one batch.
 struct KeepAlive {
@@ -153,7 +153,7 @@ impl KeepAlive {
     async fn next(&mut self) -> Result<Option<Vec<wire::LeaseKeepAliveResponse>>, Status> {
         let KeepAlive { context, requests, renewals, memory, outcome, end } = self;
         let mut has_room = |count: usize| {
-            memory.try_resize(memory.amount().max(count as u64 / RENEWALS_PER_STEP * STEP_BYTES))
+            memory.try_resize(memory.amount().max(count as u64 / BLOCK_RENEWALS * BLOCK_BYTES))
         };
         let renew = async {
             while outcome.is_none() && !renewals.is_full() && has_room(renewals.len()) {
@@ -172,8 +172,8 @@ impl KeepAlive {
             if renewals.is_empty() {
                 return outcome.take().unwrap_or(Ok(())).map(|()| None);
             }
-            // As in etcd, the header has the revision from before the renewal. At that revision, the
-            // lease still exists.
+            // As in etcd, the header has the revision from before the renewal. At that revision,
+            // the lease still exists.
             let header = Some(context.header(context.client.revision()));
             let renewed = renewals.send().await.map_err(status::of_error)?.into_iter();
             let ttls = renewed.map(|(id, time)| (id, time.map_or(0, |time| seconds(time.ttl))));

@@ -6,9 +6,9 @@
 //!          memory, checks alarms and disk space       is no leader
 //! ```
 //!
-//! Every client has [accounts](crate::memory) for memory and threads, and waits while it is over its
-//! share. The methods named `serve_…` also return the permit for their response, which a server keeps
-//! until the response is sent.
+//! Every client has [accounts](crate::memory) for memory and threads, and waits while it is over
+//! its share. The methods named `serve_…` also return the permit for their response, which a server
+//! keeps until the response is sent.
 
 mod auth;
 mod backup;
@@ -442,8 +442,8 @@ impl Client {
             ..=SMALL_BYTES => Permit::default(),
             bytes => self.accounts.responses.acquire(bytes).await,
         };
-        // A small entry can write a lot (`ignore_value`), and the free disk space reflects that only
-        // once it is applied. So this limit protects the disk too.
+        // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
+        // only once it is applied. So this limit protects the disk too.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
         self.admit(operation, rewritten_bytes)?;

@@ -1,7 +1,7 @@
 //! Reads, within the client's share of the threads and of the memory for responses.
 //!
-//! The size of a read is not known in advance, and no thread may wait for memory. So a read takes up
-//! to three kinds of attempts:
+//! The size of a read is not known in advance, and no thread may wait for memory. So a read takes
+//! up to three kinds of attempts:
 //!
 //! ```text
 //!   on a thread for quick reads ── has read too much ──▶ on a thread for long reads
@@ -65,7 +65,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::ReadTooLarge`] if the keys can never fit in the memory for responses; see [`Error`].
+    /// [`Error::ReadTooLarge`] if the keys can never fit in the memory for responses; see
+    /// [`Error`].
     pub async fn range(
         &self,
         request: RangeRequest,

@@ -8,8 +8,8 @@
 //!                                                           proposes expired leases
 //! ```
 //!
-//! Nothing here waits for the state machine or queues behind other requests. The timing rules are in
-//! [`LeaseKeeper`], which the simulator runs too.
+//! Nothing here waits for the state machine or queues behind other requests. The timing rules are
+//! in [`LeaseKeeper`], which the simulator runs too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -4,9 +4,10 @@
 //! member, and is never stored on disk. Members keep tokens in memory only: after a restart or a
 //! snapshot installation, a member responds with `invalid auth token`, and clients log in again.
 //!
-//! A member may apply a login long after it happened, for example because it was paused. The token's
-//! TTL must not start only then. Clocks of different members cannot be compared, so each member
-//! regularly checks that it is up to date. A login that it applies is younger than the last check.
+//! A member may apply a login long after it happened, for example because it was paused. The
+//! token's TTL must not start only then. Clocks of different members cannot be compared, so each
+//! member regularly checks that it is up to date. A login that it applies is younger than the last
+//! check.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -142,11 +143,11 @@ impl Client {
 /// Regularly checks that the node is up to date, until it has ended.
 pub async fn track_lag(client: Client) {
     while !client.inner.replica.has_ended() {
-        let pause = match client.catch_up_tokens().await {
+        let interval = match client.catch_up_tokens().await {
             Ok(()) => client.inner.auth.tokens.check_interval(),
             Err(_) => MIN_CHECK_INTERVAL,
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(interval).await;
     }
 }
 

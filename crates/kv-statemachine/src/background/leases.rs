@@ -5,10 +5,10 @@
 //!   n2 leads                               begin ├──── TTL ────┼ election timeout ┤ expired
 //! ```
 //!
-//! A leader starts expiring leases once it has applied the first entry of its term. It does not know
-//! when they were last renewed, so it gives each one its full TTL plus one election timeout. For
-//! long leases, whose TTL exceeds [`LeaseTiming::long_ttl`], it subtracts the time that has elapsed
-//! on a replicated clock; see `state/leases.rs`.
+//! A leader starts expiring leases once it has applied the first entry of its term. It does not
+//! know when they were last renewed, so it gives each one its full TTL plus one election timeout.
+//! For long leases, whose TTL exceeds [`LeaseTiming::long_ttl`], it subtracts the time that has
+//! elapsed on a replicated clock; see `state/leases.rs`.
 //!
 //! # Renewals
 //!
@@ -29,8 +29,8 @@
 //! A long lease also needs a committed entry that was proposed at most one tick of the replicated
 //! clock ago. A later leader does not count that tick.
 //!
-//! Once its expiry has been proposed, or its revocation committed, a lease can no longer be renewed:
-//! the caller waits until the lease is deleted or the leader changes.
+//! Once its expiry has been proposed, or its revocation committed, a lease can no longer be
+//! renewed: the caller waits until the lease is deleted or the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -340,7 +340,8 @@ impl LeaseKeeper {
         Ok(LeaseResponse::Remaining { lease, remaining })
     }
 
-    /// The deadlines of the term in which this node is the leader. Those of other terms are dropped.
+    /// The deadlines of the term in which this node is the leader. Those of other terms are
+    /// dropped.
     fn lead(&mut self, leads: Option<Term>) -> Option<&mut Leading> {
         self.leading.take_if(|leading| Some(leading.term) != leads);
         let (term, timing) = (leads?, self.timing);

@@ -22,8 +22,8 @@ pub(super) struct Unapplied {
     commands: BTreeMap<(i64, Index), Command>,
     /// The lease id of each of those entries.
     leases: BTreeMap<Index, i64>,
-    /// The last entry that may decide differently than the state whether a grant succeeds: an alarm,
-    /// a change of users, or one that cannot be decoded.
+    /// The last entry that may decide differently than the state whether a grant succeeds: an
+    /// alarm, a change of users, or one that cannot be decoded.
     last_barrier: Index,
 }
 

@@ -43,9 +43,10 @@ pub(crate) fn compact(
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
 ///
 /// Walks the changes up to the compact revision *c*. For each change, it removes the version that
-/// the change ended, its value, and the change that wrote that version. It also removes deletions, except those
-/// at *c* itself, because a client may watch from *c*. For the same reason it keeps versions that
-/// were both written and ended at *c*. The next compaction examines *c* again and removes them.
+/// the change ended, its value, and the change that wrote that version. It also removes deletions,
+/// except those at *c* itself, because a client may watch from *c*. For the same reason it keeps
+/// versions that were both written and ended at *c*. The next compaction examines *c* again and
+/// removes them.
 ///
 /// In a [`Change`], `main` is the revision, and `sub` the number of the change within it.
 pub(crate) fn remove_compacted(

@@ -116,7 +116,7 @@ impl Writer {
     }
 }
 
-/// Makes a version the latest one of its key. A large value gets a row of its own.
+/// Makes a version the latest one of its key. A large value gets a separate row.
 pub(crate) fn write_version(overlay: &mut Overlay, key: &Bytes, version: &Version) {
     let row = match &version.value {
         Value::Inline(value) if version.is_large() => {

@@ -44,11 +44,11 @@
 //! A large value is written once, and stays in place until its version is compacted. Updates,
 //! deletes, counts, lists of keys and restarts do not read it (docs/adr/0027-separate-values.md).
 //!
-//! Reading the latest state touches only `latest` and `values`, so its cost is independent of the length of the
-//! history. For older revisions, a key's changes form a linked list from newest to oldest: the
-//! version that a change ended points to the change that wrote it. `marks` are the entry points
-//! into this list: each deletion, and the change that ended every eighth version. A read therefore
-//! visits at most eight changes per key, however many there are.
+//! Reading the latest state touches only `latest` and `values`, so its cost is independent of the
+//! length of the history. For older revisions, a key's changes form a linked list from newest to
+//! oldest: the version that a change ended points to the change that wrote it. `marks` are the
+//! entry points into this list: each deletion, and the change that ended every eighth version. A
+//! read therefore visits at most eight changes per key, however many there are.
 //!
 //! `changes` also lists everything that happened since a revision, which is used for counts at
 //! older revisions, compactions, hashes and watches.

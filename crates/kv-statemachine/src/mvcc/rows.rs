@@ -19,8 +19,8 @@ pub(crate) const KEYSPACE_COUNT: usize = 7;
 pub(crate) const KEYSPACE_NAMES: [&str; KEYSPACE_COUNT] =
     ["meta", "latest", "changes", "ended", "marks", "leases", "values"];
 
-/// A longer value is stored in `values`, in bytes. Up to this size, copying a value when its version
-/// ends is cheaper than a row of its own, and reading it takes no second lookup.
+/// A longer value is stored in `values`, in bytes. Up to this size, copying a value when its
+/// version ends is cheaper than a separate row, and reading it takes no second lookup.
 pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
 /// Identifies a change by revision and sub-revision. Ordered chronologically.

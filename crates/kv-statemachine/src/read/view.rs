@@ -108,8 +108,8 @@ impl KvView {
     }
 
     /// How many bytes an operation's deletes write, since each deleted key gets rows of
-    /// history. Large values stay in place. For ranges this is a rough, cheap estimate, and 0 if the state is not on disk. A
-    /// transaction is charged for its more expensive branch.
+    /// history. Large values stay in place. For ranges this is a rough, cheap estimate, and 0 if
+    /// the state is not on disk. A transaction is charged for its more expensive branch.
     pub fn deletion_bytes(&self, operation: &Operation) -> u64 {
         match operation {
             Operation::DeleteRange(deletion) => self.range_bytes(&deletion.range),

@@ -45,15 +45,15 @@ pub const MAX_SCANS: u64 = 512;
 pub const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 
 /// How many bytes of keys and values ranges and `prev_kv` may read for the response to a write.
-/// Each key is charged an extra [`READ_ROW_OVERHEAD`], which stands for a value of up to 256 bytes. The apply thread does these reads, and only
-/// if a client is waiting for the response. A node with enough memory
-/// [raises this](crate::KvStateMachine::set_response_limit).
+/// Each key is charged an extra [`READ_ROW_OVERHEAD`], which stands for a value of up to 256 bytes.
+/// The apply thread does these reads, and only if a client is waiting for the response. A node with
+/// enough memory [raises this](crate::KvStateMachine::set_response_limit).
 pub const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// The charge for reading a key, on top of its own bytes.
+/// The charge for reading a key, in addition to its length.
 pub const READ_ROW_OVERHEAD: u64 = 128;
 
-/// The charge for deleting a key, on top of its own bytes. This is a third
+/// The charge for deleting a key, in addition to its length. This is a third
 /// of the memory that its rows occupy until they are committed, excluding their data.
 pub const CHANGED_ROW_OVERHEAD: u64 = 288;
 

@@ -13,8 +13,8 @@ use super::{Event, EventKind};
 use crate::mvcc::rows::{Change, ChangeKind, ChangeRow, ENDED, Version, changes, written_version};
 use crate::types::response::KeyValue;
 
-/// After this many bytes, a batch ends with the current revision. The key and the values of an event
-/// count once, however many watchers receive it.
+/// After this many bytes, a batch ends with the current revision. The key and the values of an
+/// event count once, however many watchers receive it.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// An empty queue accepts this many times its limit, since one revision may have many events.

@@ -246,8 +246,8 @@ impl Drop for WatchStream {
     }
 }
 
-/// The first revision that a progress notification may report to a new watcher. With an earlier one,
-/// a client that resumes from it would receive changes from before its start.
+/// The first revision that a progress notification may report to a new watcher. With an earlier
+/// one, a client that resumes from it would receive changes from before its start.
 fn first_progress(watcher: &Watcher) -> i64 {
     watcher.request.start_revision.max(watcher.first - 1)
 }

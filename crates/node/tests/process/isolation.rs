@@ -44,7 +44,7 @@ async fn with_large_values(count: usize, flags: &[&str]) -> (TestCluster, Connec
     (cluster, connection)
 }
 
-/// A plain HTTP/2 connection, which reads only what it is told to.
+/// A raw HTTP/2 connection with manual flow control.
 struct RawClient(SendRequest<Bytes>);
 
 impl RawClient {
@@ -173,7 +173,7 @@ async fn unfinished_requests_do_not_block_other_clients() {
     }
 }
 
-/// gRPC's Go client sends each renewal in a frame of its own.
+/// gRPC's Go client sends each renewal in a separate frame.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
     const RENEWALS: usize = 100_000;

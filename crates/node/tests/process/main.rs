@@ -12,7 +12,8 @@
 //! not exit with 0 after SIGTERM.
 //!
 //! ```text
-//! PROCESS_TESTS_ON=/path/to/etcd cargo test --release -p balsa-node --features rocksdb --test process
+//! PROCESS_TESTS_ON=/path/to/etcd cargo test --release -p balsa-node --features rocksdb --test
+//! process
 //! ```
 
 #![cfg_attr(

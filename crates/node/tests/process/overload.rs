@@ -1,5 +1,5 @@
-//! Tests with more clients than the nodes can serve at once. The nodes must delay the excess requests,
-//! and serve as many per second as before.
+//! Tests with more clients than the nodes can serve at once. The nodes must delay the excess
+//! requests, and serve as many per second as before.
 //!
 //! In production the clients would run on other machines, so their threads have a low priority and
 //! leave the CPU to the nodes. All phases write the same keys, whatever the number of clients.
@@ -84,7 +84,8 @@ async fn excess_requests_are_delayed_for_two_minutes() {
     overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }
 
-/// Overloads a cluster. The leader must not change, throughput must hold, and memory must stay bounded.
+/// Overloads a cluster. The leader must not change, throughput must hold, and memory must stay
+/// bounded.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
     let _alone = run_alone();
     let mut failures = Vec::new();

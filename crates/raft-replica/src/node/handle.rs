@@ -21,7 +21,8 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Sends writes, reads and membership changes to a running node.
 ///
 /// A request that was certainly not executed, because there was no leader or a queue was full, is
-/// retried until its timeout. A request that may have been executed is never retried (docs/rules.md, rule 11).
+/// retried until its timeout. A request that may have been executed is never retried
+/// (docs/rules.md, rule 11).
 pub struct NodeHandle<R> {
     /// The replica, for requests without retries.
     pub replica: ReplicaHandle<R>,

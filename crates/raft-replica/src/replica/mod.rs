@@ -44,8 +44,8 @@ use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 /// must not hold a lock that `send` needs.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
-/// A value that the replica keeps until it has completed a request, even if the caller has given up.
-/// With a permit in it, a caller's limit also covers the requests that it has cancelled.
+/// A value that the replica keeps until it has completed a request, even if the caller has given
+/// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
 pub type Guard = Arc<dyn Send + Sync>;
 
 /// A running replica. Dropping it stops it; [`Replica::stop`] also waits until it has ended.

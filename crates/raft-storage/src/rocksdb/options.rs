@@ -21,8 +21,8 @@ pub struct RocksOptions {
     /// The keyspaces with many point lookups. A Bloom filter skips most SST files that do not
     /// contain the key. Unknown names are ignored.
     pub bloom_filter_keyspaces: Vec<String>,
-    /// The keyspaces whose scans must not slow down after many deletes. Their tombstones are flushed
-    /// and compacted away soon, at the price of more writes. Unknown names are ignored.
+    /// The keyspaces whose scans must not slow down after many deletes. Their tombstones are
+    /// flushed and compacted away soon, at the price of more writes. Unknown names are ignored.
     pub scanned_keyspaces: Vec<String>,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough

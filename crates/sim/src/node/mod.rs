@@ -229,7 +229,8 @@ impl Process {
         (status.role == RoleName::Leader).then_some(status.hard_state.term)
     }
 
-    /// Renews a lease after the log was read. Returns `None` if the renewal must go through the log.
+    /// Renews a lease after the log was read. Returns `None` if the renewal must go through the
+    /// log.
     fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
         let (view, term) = (self.view(), self.leading_term());
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {

@@ -5,8 +5,8 @@
 //!            renewal ── a third of the TTL ── renewal ── … ── renewal ──▶ one more TTL
 //! ```
 //!
-//! Every renewal must be confirmed before the previous one has run out. That can be demanded only of
-//! a cluster with a working majority, so this is the last step of some runs, after the recovery.
+//! Every renewal must be confirmed before the previous one has run out. That can be demanded only
+//! of a cluster with a working majority, so this is the last step of some runs, after the recovery.
 
 use std::time::Duration;
 

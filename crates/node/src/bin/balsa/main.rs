@@ -21,8 +21,8 @@ use flags::{DevSettings, FlagError, Task};
 use restore::RestoreSettings;
 use serve::EXIT_FAILURE;
 
-/// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread that
-/// allocated it: under mixed loads a node took nearly twice as much as with jemalloc.
+/// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread
+/// that allocated it: under mixed loads a node took nearly twice as much as with jemalloc.
 #[cfg(feature = "rocksdb")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -96,6 +96,7 @@ async fn an_expired_token_does_not_work_at_a_member_that_applies_its_login_late(
     let (at_late, other) = (Caller::at(&cluster, late).await, Caller::at(&cluster, 2).await);
     cluster.process(late).pause().expect("pause node");
     let root = other.login("root").await;
+    // Polling for the expiry would renew the token.
     tokio::time::sleep(Duration::from_secs(7)).await;
     cluster.process(late).resume().expect("resume node");
     at_late.login("ann").await.run("Put {key: app/a}").await;

@@ -75,8 +75,8 @@ struct Test {
 }
 
 impl Test {
-    /// Starts three members with 14 MB under `noisy/large/`. With `has_users`, only the quiet client
-    /// is logged in.
+    /// Starts three members with 14 MB under `noisy/large/`. With `has_users`, only the quiet
+    /// client is logged in.
     async fn start(has_users: bool) -> Test {
         let limit = format!("--memory-limit={MEMORY_LIMIT}");
         let mut cluster = TestCluster::unstarted(3, &[&limit], &[]);
@@ -141,6 +141,7 @@ impl Test {
         assert_eq!(deleted.expect("delete").deleted, DELETED_KEYS as i64);
         println!("deleted in {:?}", began.elapsed());
         println!("while the delete was applied: {}", self.quiet.end_period_after_requests().await);
+        // Measure for longer than the 3 s after which stalled streams are reset.
         tokio::time::sleep(Duration::from_secs(4)).await;
         self.end_period("unread events of the delete".to_owned());
     }

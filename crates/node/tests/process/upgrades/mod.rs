@@ -27,8 +27,8 @@ const NEW_FLAGS: [&str; 3] = [
     "--distributed-tracing-address=127.0.0.1:1",
 ];
 
-/// The previous version wrote `previous.tar.xz`, and `previous.txt` is what it read from it. With the
-/// state in memory, a node reads everything from the snapshot and the log.
+/// The previous version wrote `previous.tar.xz`, and `previous.txt` is what it read from it. With
+/// the state in memory, a node reads everything from the snapshot and the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_of_the_previous_version_is_read() {
     let here = Path::new(HERE);
