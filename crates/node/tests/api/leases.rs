@@ -8,7 +8,7 @@ use raft_core::RoleName;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::support::{TIMEOUT, TestServer, assert_line, until};
 
@@ -103,14 +103,21 @@ async fn open_streams_end_with_an_error_when_the_server_stops() {
 
 #[tokio::test]
 async fn one_connection_cannot_take_all_streams() {
+    // With ordinary headers, the client reaches HTTP/2's stream limit first and queues its calls.
+    async fn open_large(channel: &Channel) -> Result<impl Sized + use<>, Status> {
+        let (sender, requests) = mpsc::channel(1);
+        let mut request = Request::new(ReceiverStream::new(requests));
+        let padding = "x".repeat(4096).parse().expect("parse metadata value");
+        request.metadata_mut().insert("padding", padding);
+        Ok((sender, LeaseClient::new(channel.clone()).lease_keep_alive(request).await?))
+    }
+
     let served = TestServer::start().await;
     let channel = served.channel().await;
     let mut streams = Vec::new();
     let rejected = loop {
-        let (sender, requests) = mpsc::channel(1);
-        let mut client = LeaseClient::new(channel.clone());
-        match client.lease_keep_alive(ReceiverStream::new(requests)).await {
-            Ok(responses) => streams.push((sender, responses)),
+        match open_large(&channel).await {
+            Ok(stream) => streams.push(stream),
             Err(status) => break status,
         }
     };
@@ -118,12 +125,7 @@ async fn one_connection_cannot_take_all_streams() {
     assert!(streams.len() > 1000, "some clients open a stream for each lease");
     open(served.channel().await).await;
     drop(streams);
-    until("the streams have ended", async || {
-        let (_sender, requests) = mpsc::channel(1);
-        let mut client = LeaseClient::new(channel.clone());
-        client.lease_keep_alive(ReceiverStream::new(requests)).await.is_ok()
-    })
-    .await;
+    until("the streams have ended", async || open_large(&channel).await.is_ok()).await;
 }
 
 #[tokio::test]

@@ -40,7 +40,11 @@ const BANS: &[Ban] = &[
             "crates/node/src/",
             "crates/sim/",
         ],
-        but: &["crates/kv-statemachine/src/codec/", "crates/kv-service/src/calls.rs"],
+        but: &[
+            "crates/kv-statemachine/src/codec/",
+            "crates/kv-statemachine/tests/it/codec.rs",
+            "crates/kv-service/src/calls.rs",
+        ],
         words: &["prost::", "proto::"],
         why: "generated types stop at the codecs",
     },
