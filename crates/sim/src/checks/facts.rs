@@ -110,6 +110,24 @@ pub enum Fact<'a> {
         /// The time, already reduced by the maximum clock error.
         until: Time,
     },
+    /// A lease was revoked.
+    LeaseRevoked {
+        /// The lease.
+        lease: i64,
+        /// The entry that revoked it.
+        index: Index,
+        /// When the first node applied the entry.
+        at: Time,
+    },
+    /// A leader confirmed a renewal.
+    LeaseRenewed {
+        /// The lease.
+        lease: i64,
+        /// The entry that granted it.
+        granted_at: Index,
+        /// When the client sent the request.
+        sent: Time,
+    },
     /// A lease expired.
     LeaseExpired {
         /// The entry that granted or last renewed the lease, which started its TTL.
@@ -280,6 +298,8 @@ impl KnownState {
             | Fact::Installed { .. }
             | Fact::Hashed { .. }
             | Fact::LeasePromised { .. }
+            | Fact::LeaseRevoked { .. }
+            | Fact::LeaseRenewed { .. }
             | Fact::LeaseExpired { .. }
             | Fact::Watched { .. }
             | Fact::WatchProgressed { .. }

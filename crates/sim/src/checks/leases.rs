@@ -1,5 +1,5 @@
 //! A lease never expires before the time promised to its client (Gray and Cheriton, "Leases",
-//! 1989).
+//! 1989), and a revoked lease is never renewed.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,8 @@ pub struct LeasePromises {
     promised: BTreeMap<i64, (Index, Time)>,
     /// By lease id: the last lease that expired.
     expired: BTreeMap<i64, Expired>,
+    /// By lease id: the entry of the last revocation, and when it was first applied.
+    revoked: BTreeMap<i64, (Index, Time)>,
 }
 
 /// A lease that expired.
@@ -61,6 +63,19 @@ impl Invariant for LeasePromises {
                 }
                 self.expired.insert(lease, expired);
             }
+            Fact::LeaseRevoked { lease, index, at } => {
+                self.revoked.insert(lease, (index, at));
+            }
+            Fact::LeaseRenewed { lease, granted_at, sent } => {
+                if let Some(&(index, at)) = self.revoked.get(&lease)
+                    && granted_at < index
+                    && at < sent
+                {
+                    return Err(format!(
+                        "lease {lease} was renewed after {sent}, but entry {index} revoked it at {at}"
+                    ));
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -99,6 +114,21 @@ mod tests {
         let mut history = History::of(LeasePromises::default());
         history.accepts(&promised(1, 100));
         history.accepts(&expired(5, 50));
+    }
+
+    #[test]
+    fn a_revoked_lease_must_not_be_renewed() {
+        let renewed = |granted_at, sent| Fact::LeaseRenewed {
+            lease: 1,
+            granted_at: Index(granted_at),
+            sent: Time(sent),
+        };
+        let mut history = History::of(LeasePromises::default());
+        history.accepts(&Fact::LeaseRevoked { lease: 1, index: Index(5), at: Time(100) });
+        history.rejects(&renewed(4, 101));
+        // A renewal that is concurrent with the revocation, and one of a later lease.
+        history.accepts(&renewed(4, 99));
+        history.accepts(&renewed(6, 101));
     }
 
     #[test]

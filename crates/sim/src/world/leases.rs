@@ -146,6 +146,7 @@ impl World {
             }
             Outcome::Lease(LeaseOutcome::Renewed { lease, granted_at, ttl_seconds }) => {
                 self.counts.add(Counter::LeaseRenewed);
+                self.observe(&Fact::LeaseRenewed { lease: *lease, granted_at: *granted_at, sent })?;
                 (*lease, *granted_at, *ttl_seconds, self.now)
             }
             _ => return Ok(()),
@@ -156,30 +157,34 @@ impl World {
         self.observe(&Fact::LeasePromised { lease, granted_at, until })
     }
 
-    /// Records the leases that these entries expired. `known` is the highest index previously
-    /// applied on any node.
-    pub(super) fn record_expired_leases(
+    /// Records the leases that these entries expired or revoked. `known` is the highest index
+    /// previously applied on any node.
+    pub(super) fn record_ended_leases(
         &mut self,
         entries: &[Entry],
         known: Index,
     ) -> Result<(), Failure> {
         for entry in entries.iter().filter(|entry| entry.index > known) {
-            let outcome = self.checks.known().outcomes.get(&entry.index);
-            if !matches!(outcome, Some(Ok(Response::LeaseTime { has_effect: true }))) {
-                continue;
-            }
-            let Ok(Ok((_, Operation::LeaseTime(LeaseTimeRequest { event, .. })))) =
-                codec::decode(entry)
+            let index = entry.index;
+            let Some(Ok(Response::LeaseTime { has_effect: true } | Response::RevokeLease { .. })) =
+                self.checks.known().outcomes.get(&index)
             else {
                 continue;
             };
-            match event {
-                LeaseTimeEvent::Expired { lease, renewed_at } => {
-                    self.counts.add(Counter::LeaseExpired);
-                    let (index, at) = (entry.index, self.leases.time_at(self.now));
-                    self.observe(&Fact::LeaseExpired { lease, renewed_at, index, at })?;
+            let Ok(Ok((_, operation))) = codec::decode(entry) else { continue };
+            match operation {
+                Operation::RevokeLease { lease } => {
+                    self.observe(&Fact::LeaseRevoked { lease, index, at: self.now })?;
                 }
-                LeaseTimeEvent::Ticked { .. } => self.counts.add(Counter::LeaseClockTicked),
+                Operation::LeaseTime(LeaseTimeRequest { event, .. }) => match event {
+                    LeaseTimeEvent::Expired { lease, renewed_at } => {
+                        self.counts.add(Counter::LeaseExpired);
+                        let at = self.leases.time_at(self.now);
+                        self.observe(&Fact::LeaseExpired { lease, renewed_at, index, at })?;
+                    }
+                    LeaseTimeEvent::Ticked { .. } => self.counts.add(Counter::LeaseClockTicked),
+                },
+                _ => {}
             }
         }
         Ok(())

@@ -31,7 +31,7 @@ impl World {
                 self.observe(&fact)?;
             }
             if let Observation::Applying(entries) = &observation {
-                self.record_expired_leases(entries, known)?;
+                self.record_ended_leases(entries, known)?;
             }
         }
         Ok(())

@@ -42,6 +42,8 @@ pub(super) struct Renewing {
     until: Time,
     /// See [`World::process_runs`].
     process_runs: u64,
+    /// Whether a write has been sent, so that the stalled members have an entry to apply.
+    has_written: bool,
 }
 
 impl World {
@@ -67,7 +69,7 @@ impl World {
 
     /// Sends a renewal if one is due. Returns whether this step is in progress.
     pub(super) fn renew_during_stall(&mut self) -> Result<bool, Failure> {
-        let SlowApply::Renewing(Renewing { ttl, confirmed_at, until, process_runs }) =
+        let SlowApply::Renewing(Renewing { ttl, confirmed_at, until, process_runs, .. }) =
             self.slow_apply
         else {
             return Ok(matches!(self.slow_apply, SlowApply::Granting { .. }));
@@ -83,8 +85,14 @@ impl World {
             let what = format!("no renewal of lease {LEASE} was confirmed since {confirmed_at}");
             return Err(Failure::LeaseLost(what));
         }
-        if let Some(leader) = self.healed_leader().map(|status| status.id).filter(|_| age > ttl / 3)
+        let Some(leader) = self.healed_leader().map(|status| status.id) else { return Ok(true) };
+        if let SlowApply::Renewing(renewing) = &mut self.slow_apply
+            && !std::mem::replace(&mut renewing.has_written, true)
         {
+            let unrelated = Operation::RevokeLease { lease: LEASE + 1 };
+            self.send_request(CLIENT, leader, Request::Write(unrelated))?;
+        }
+        if age > ttl / 3 {
             self.send_request(CLIENT, leader, Request::RenewLease(LEASE))?;
         }
         Ok(true)
@@ -108,6 +116,7 @@ impl World {
                     confirmed_at: self.now,
                     until,
                     process_runs,
+                    has_written: false,
                 });
             }
             // A disk that stays full rejects grants.

@@ -170,6 +170,13 @@ fn leases_that_a_deposed_leader_renews_are_found() {
 
 #[test]
 #[ignore = "needs many seeds; run by `make test-all`"]
+fn renewals_that_depend_on_apply_are_found() {
+    assert_found("renewal-waits-for-apply");
+    assert_found("ignores-unapplied-entries");
+}
+
+#[test]
+#[ignore = "needs many seeds; run by `make test-all`"]
 fn permission_bypasses_are_found() {
     assert_found("checks-only-before-proposing");
     assert_found("checks-only-outer-txn");
