@@ -1,0 +1,275 @@
+// The phases of a run, and the lists and compactions that accompany the writes.
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+const (
+	connectTimeout = 5 * time.Second
+	requestTimeout = 30 * time.Second
+	// drainTimeout is how long watchers may take to catch up after the last write.
+	drainTimeout = 30 * time.Second
+
+	listInterval = 5 * time.Second
+	podsPerPage  = 500
+	// eventTTLSeconds is the TTL of the lease that the API server attaches to events.
+	eventTTLSeconds = 3660
+)
+
+// apiServer is a client that is connected to one member.
+type apiServer struct {
+	*clientv3.Client
+	endpoint string
+}
+
+// load is the state that the goroutines of a run share.
+type load struct {
+	config
+	servers    []apiServer
+	eventLease clientv3.LeaseID
+	// epoch is the origin of the timestamps in values.
+	epoch time.Time
+	// acknowledged counts successful writes, for the progress bar.
+	acknowledged atomic.Int64
+	failures     failures
+}
+
+// failures counts failed requests and keeps the first error.
+type failures struct {
+	count atomic.Int64
+	// first may be read once all requests have returned.
+	first error
+}
+
+func (f *failures) add(err error) {
+	if f.count.Add(1) == 1 {
+		f.first = err
+	}
+}
+
+// connect opens one client per endpoint, and checks that each member serves reads.
+func connect(cfg config) ([]apiServer, error) {
+	options := clientv3.Config{DialTimeout: connectTimeout, Logger: zap.NewNop()}
+	if cfg.cacert != "" || cfg.cert != "" {
+		files := transport.TLSInfo{TrustedCAFile: cfg.cacert, CertFile: cfg.cert, KeyFile: cfg.key}
+		var err error
+		if options.TLS, err = files.ClientConfig(); err != nil {
+			return nil, fmt.Errorf("cannot load the TLS files: %w", err)
+		}
+	}
+	var servers []apiServer
+	for _, endpoint := range cfg.endpoints {
+		options.Endpoints = []string{endpoint}
+		client, err := clientv3.New(options)
+		if err == nil {
+			ctx, cancel := context.WithTimeout(context.Background(), connectTimeout)
+			_, err = client.Get(ctx, keyPrefix)
+			cancel()
+		}
+		if err != nil {
+			return nil, fmt.Errorf("cannot read from %s: %w; check that the member is running, and whether it needs --cacert, --cert and --key", endpoint, err)
+		}
+		servers = append(servers, apiServer{client, endpoint})
+	}
+	return servers, nil
+}
+
+// run fills the store, runs the load and verifies the watchers. It returns an error if there is
+// nothing to report. Failures during the load are part of the report.
+func run(cfg config, servers []apiServer) (report, error) {
+	l := &load{config: cfg, servers: servers, epoch: time.Now()}
+	if err := l.prepare(); err != nil {
+		return report{}, err
+	}
+	writers := make([]*writer, cfg.writers)
+	for id := range writers {
+		writers[id] = newWriter(l, id)
+	}
+	if err := l.fill(writers); err != nil {
+		return report{}, err
+	}
+	watchers, err := startWatchers(l)
+	if err != nil {
+		return report{}, err
+	}
+
+	// The measurement includes the drain, so that a member gains nothing by delivering events late.
+	stopMeasuring := measureProcesses(cfg.pids)
+	result := l.churn(writers)
+	watchers.drain(l)
+	cpu, peakBytes, err := stopMeasuring()
+	if err != nil {
+		result.Problems = append(result.Problems, fmt.Sprintf("cannot measure the processes: %v", err))
+	}
+	result.CPUMicrosPerWrite = float64(cpu.Microseconds()) / float64(max(result.Write.Count, 1))
+	result.PeakMemoryMB = float64(peakBytes) / 1e6
+
+	if result.FailedRequests = l.failures.count.Load(); result.FailedRequests > 0 {
+		problem := fmt.Sprintf("%d requests failed, the first: %v", result.FailedRequests, l.failures.first)
+		result.Problems = append(result.Problems, problem)
+	}
+	result.addWatchers(watchers.all, writers)
+	return result, nil
+}
+
+// prepare deletes the keys of an earlier run and grants the lease for events.
+func (l *load) prepare() error {
+	ctx, cancel := requestContext()
+	defer cancel()
+	if _, err := l.servers[0].Delete(ctx, keyPrefix, clientv3.WithPrefix()); err != nil {
+		return fmt.Errorf("cannot delete the keys under %s: %w", keyPrefix, err)
+	}
+	lease, err := l.servers[0].Grant(ctx, eventTTLSeconds)
+	if err != nil {
+		return fmt.Errorf("cannot grant a lease: %w", err)
+	}
+	l.eventLease = lease.ID
+	return nil
+}
+
+// fill creates all pods. It stops at the first failure.
+func (l *load) fill(writers []*writer) error {
+	defer showProgress("fill", func() (float64, string) {
+		created := l.acknowledged.Load()
+		return float64(created) / float64(l.pods), fmt.Sprintf("%d of %d pods", created, l.pods)
+	})()
+	var group sync.WaitGroup
+	for _, w := range writers {
+		group.Go(w.fill)
+	}
+	group.Wait()
+	if l.failures.first != nil {
+		return fmt.Errorf("cannot create the pods: %w", l.failures.first)
+	}
+	return nil
+}
+
+// churn runs writes, lists and compactions for the configured duration.
+func (l *load) churn(writers []*writer) report {
+	start := time.Now()
+	l.acknowledged.Store(0)
+	defer showProgress("load", func() (float64, string) {
+		seconds := time.Since(start).Seconds()
+		return seconds / l.duration.Seconds(), fmt.Sprintf("%.0f writes/s", float64(l.acknowledged.Load())/seconds)
+	})()
+	ctx, cancel := context.WithDeadline(context.Background(), start.Add(l.duration))
+	defer cancel()
+
+	var writing, background sync.WaitGroup
+	var writes, pages, compactions []time.Duration
+	background.Go(func() { pages = l.listRegularly(ctx) })
+	background.Go(func() { compactions = l.compactRegularly(ctx) })
+	for _, w := range writers {
+		writing.Go(func() { w.churn(start) })
+	}
+	writing.Wait()
+	seconds := max(time.Since(start), l.duration).Seconds()
+	background.Wait()
+
+	for _, w := range writers {
+		writes = append(writes, w.latencies...)
+	}
+	return report{
+		Seconds:         seconds,
+		WritesPerSecond: float64(len(writes)) / seconds,
+		Write:           summarize(writes),
+		ListPage:        summarize(pages),
+		Compaction:      summarize(compactions),
+		Problems:        []string{},
+	}
+}
+
+// listRegularly lists pods until ctx is done, and returns the latency of each page.
+func (l *load) listRegularly(ctx context.Context) []time.Duration {
+	server := l.servers[len(l.servers)-1]
+	end := clientv3.GetPrefixRangeEnd(pods.prefix())
+	var latencies []time.Duration
+	for sleep(ctx, listInterval) {
+		from, revision := pods.prefix(), int64(0)
+		for page := 0; page < l.listPages && ctx.Err() == nil; page++ {
+			sent := time.Now()
+			request, cancel := requestContext()
+			response, err := server.Get(request, from, clientv3.WithRange(end), clientv3.WithLimit(podsPerPage), clientv3.WithRev(revision))
+			cancel()
+			if err != nil {
+				// A slow list may outlive its revision. Kubernetes expects this, and lists again.
+				if !errors.Is(err, rpctypes.ErrCompacted) {
+					l.failures.add(fmt.Errorf("list on %s: %w", server.endpoint, err))
+				}
+				break
+			}
+			latencies = append(latencies, time.Since(sent))
+			if !response.More || len(response.Kvs) == 0 {
+				break
+			}
+			from = string(response.Kvs[len(response.Kvs)-1].Key) + "\x00"
+			if page == 0 {
+				revision = response.Header.Revision
+			}
+		}
+	}
+	return latencies
+}
+
+// compactRegularly compacts until ctx is done, and returns the latency of each compaction. Like the
+// API server, it compacts to the revision that it saw one interval earlier.
+func (l *load) compactRegularly(ctx context.Context) []time.Duration {
+	server := l.servers[0]
+	var latencies []time.Duration
+	var previous int64
+	for l.compactInterval > 0 && sleep(ctx, l.compactInterval) {
+		current, err := server.revision()
+		if err == nil && previous > 0 {
+			sent := time.Now()
+			request, cancel := requestContext()
+			if _, err = server.Compact(request, previous); err == nil {
+				latencies = append(latencies, time.Since(sent))
+			}
+			cancel()
+		}
+		// The revision is already compacted if nothing was written, or by automatic compaction.
+		if err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
+			l.failures.add(fmt.Errorf("compaction on %s: %w", server.endpoint, err))
+		}
+		previous = current
+	}
+	return latencies
+}
+
+// revision returns the store's current revision.
+func (s apiServer) revision() (int64, error) {
+	ctx, cancel := requestContext()
+	defer cancel()
+	response, err := s.Get(ctx, keyPrefix)
+	if err != nil {
+		return 0, err
+	}
+	return response.Header.Revision, nil
+}
+
+// requestContext is independent of the load's deadline, so that requests in flight complete.
+func requestContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.Background(), requestTimeout)
+}
+
+// sleep waits for the duration. It returns false if ctx is done first.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(duration):
+		return ctx.Err() == nil
+	}
+}

@@ -1,0 +1,204 @@
+// What a run measures and prints: the report, the members' resource usage and the progress bar.
+
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"math"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// pollInterval is how often memory is sampled and the progress bar is redrawn.
+	pollInterval = 100 * time.Millisecond
+	// clockTick is the unit of CPU time in /proc (USER_HZ).
+	clockTick = 10 * time.Millisecond
+	barWidth  = 30
+)
+
+// report is the result of a run. `kvbench compare` parses its JSON form.
+type report struct {
+	Seconds         float64 `json:"seconds"`
+	WritesPerSecond float64 `json:"writes_per_second"`
+	Write           latency `json:"write"`
+	WatchLag        latency `json:"watch_lag"`
+	ListPage        latency `json:"list_page"`
+	Compaction      latency `json:"compaction"`
+	// CPUMicrosPerWrite is the CPU time of all --pids, including watches, lists and compactions.
+	CPUMicrosPerWrite float64 `json:"cpu_us_per_write,omitempty"`
+	// PeakMemoryMB is the most anonymous memory that one of the --pids had resident.
+	PeakMemoryMB   float64 `json:"peak_memory_mb,omitempty"`
+	Watchers       int     `json:"watchers"`
+	Events         int     `json:"events"`
+	FailedRequests int64   `json:"failed_requests"`
+	// Problems is empty if no request failed and every watcher received every write.
+	Problems []string `json:"problems"`
+}
+
+// latency summarizes a set of durations.
+type latency struct {
+	Count  int     `json:"count"`
+	P50Ms  float64 `json:"p50_ms"`
+	P99Ms  float64 `json:"p99_ms"`
+	P999Ms float64 `json:"p999_ms"`
+	MaxMs  float64 `json:"max_ms"`
+}
+
+// addWatchers adds the watchers' lag, and a problem for each watcher that fails verification.
+func (r *report) addWatchers(watchers []*watcher, writers []*writer) {
+	acknowledged := map[resource][]change{}
+	for _, kind := range resources {
+		acknowledged[kind] = acknowledgedChanges(writers, kind)
+	}
+	var lags []time.Duration
+	for _, w := range watchers {
+		r.Events += len(w.received)
+		lags = append(lags, w.lags...)
+		if err := w.verify(acknowledged[w.kind], r.FailedRequests > 0); err != nil {
+			r.Problems = append(r.Problems, fmt.Sprintf("the watcher of %s on %s %v", w.kind, w.endpoint, err))
+		}
+	}
+	r.Watchers, r.WatchLag = len(watchers), summarize(lags)
+}
+
+// String formats the report for people.
+func (r report) String() string {
+	var out strings.Builder
+	fmt.Fprintf(&out, "%.0f writes/s over %.1f s\n", r.WritesPerSecond, r.Seconds)
+	if r.PeakMemoryMB > 0 {
+		fmt.Fprintf(&out, "%.0f µs of CPU time per write; a member used up to %.0f MB of anonymous memory\n", r.CPUMicrosPerWrite, r.PeakMemoryMB)
+	}
+	fmt.Fprintf(&out, "\n%-10s %9s %9s %9s %9s %9s\n", "", "count", "p50 ms", "p99 ms", "p99.9 ms", "max ms")
+	row := func(name string, l latency) {
+		if l.Count > 0 {
+			fmt.Fprintf(&out, "%-10s %9d %9.1f %9.1f %9.1f %9.1f\n", name, l.Count, l.P50Ms, l.P99Ms, l.P999Ms, l.MaxMs)
+		}
+	}
+	row("write", r.Write)
+	row("watch lag", r.WatchLag)
+	row("list page", r.ListPage)
+	row("compaction", r.Compaction)
+	out.WriteString("\n")
+	for _, problem := range r.Problems {
+		fmt.Fprintf(&out, "FAILED: %s\n", problem)
+	}
+	if len(r.Problems) == 0 {
+		fmt.Fprintf(&out, "ok: all %d watchers received every write exactly once and in order (%d events)\n", r.Watchers, r.Events)
+	}
+	return out.String()
+}
+
+// summarize sorts the durations and returns their nearest-rank quantiles.
+func summarize(durations []time.Duration) latency {
+	if len(durations) == 0 {
+		return latency{}
+	}
+	slices.Sort(durations)
+	ms := func(quantile float64) float64 {
+		rank := int(math.Ceil(quantile * float64(len(durations))))
+		return float64(durations[rank-1].Microseconds()) / 1000
+	}
+	return latency{Count: len(durations), P50Ms: ms(0.5), P99Ms: ms(0.99), P999Ms: ms(0.999), MaxMs: ms(1)}
+}
+
+// measureProcesses starts measuring. The returned function stops it, and returns the processes'
+// total CPU time and the peak anonymous memory of the largest.
+func measureProcesses(pids []int) func() (cpu time.Duration, peakBytes int64, err error) {
+	before, firstErr := cpuTime(pids)
+	var peak int64
+	stop := poll(func() {
+		for _, pid := range pids {
+			size, err := anonymousBytes(pid)
+			peak, firstErr = max(peak, size), cmp.Or(firstErr, err)
+		}
+	})
+	return func() (time.Duration, int64, error) {
+		stop()
+		after, err := cpuTime(pids)
+		return max(after-before, 0), peak, cmp.Or(firstErr, err)
+	}
+}
+
+// cpuTime returns the sum of the processes' user and system time; see proc_pid_stat(5).
+func cpuTime(pids []int) (time.Duration, error) {
+	var total time.Duration
+	for _, pid := range pids {
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		if err != nil {
+			return 0, err
+		}
+		// The second field, the program's name, may contain spaces. It ends at the last parenthesis.
+		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
+		if len(fields) < 13 {
+			return 0, fmt.Errorf("/proc/%d/stat has no CPU time", pid)
+		}
+		for _, field := range fields[11:13] {
+			ticks, err := strconv.ParseInt(field, 10, 64)
+			if err != nil {
+				return 0, fmt.Errorf("/proc/%d/stat: %w", pid, err)
+			}
+			total += time.Duration(ticks) * clockTick
+		}
+	}
+	return total, nil
+}
+
+// anonymousBytes returns a process's resident anonymous memory. Mapped files, such as etcd's
+// database, do not count, because the kernel can evict them.
+func anonymousBytes(pid int) (int64, error) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		return 0, err
+	}
+	_, rest, _ := strings.Cut(string(status), "RssAnon:")
+	var kibibytes int64
+	if _, err := fmt.Sscan(rest, &kibibytes); err != nil {
+		return 0, fmt.Errorf("/proc/%d/status has no RssAnon; has the process exited?", pid)
+	}
+	return kibibytes << 10, nil
+}
+
+// showProgress draws a progress bar if stderr is a terminal. The returned function removes the bar.
+func showProgress(phase string, status func() (fraction float64, detail string)) func() {
+	if info, err := os.Stderr.Stat(); err != nil || info.Mode()&os.ModeCharDevice == 0 {
+		return func() {}
+	}
+	const clearLine = "\r\x1b[K"
+	stop := poll(func() {
+		fraction, detail := status()
+		done := int(min(fraction, 1) * barWidth)
+		fmt.Fprintf(os.Stderr, "%s%s %s%s %s", clearLine, phase, strings.Repeat("█", done), strings.Repeat("░", barWidth-done), detail)
+	})
+	return func() {
+		stop()
+		fmt.Fprint(os.Stderr, clearLine)
+	}
+}
+
+// poll calls action now and then every pollInterval. The returned function stops the calls, and
+// waits for the last one to return.
+func poll(action func()) func() {
+	stopped := make(chan struct{})
+	var running sync.WaitGroup
+	running.Go(func() {
+		for {
+			action()
+			select {
+			case <-stopped:
+				return
+			case <-time.After(pollInterval):
+			}
+		}
+	})
+	return func() {
+		close(stopped)
+		running.Wait()
+	}
+}
