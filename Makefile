@@ -34,10 +34,12 @@ FIRST_SEED ?= 1
 SEEDS ?= 200
 SHORT_SEEDS ?= 100
 
-# The rounds of `make bench`, which each measure both programs twice, and the program that it
-# measures.
+# What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), the
+# program that it compares with etcd, and where it writes the charts.
 ROUNDS ?= 3
+LOADS ?= kubernetes,small
 BALSA ?= $(TARGET_DIR)/release/balsa
+CHARTS ?= $(TARGET_DIR)/charts
 
 # What `make compat` runs: these suites, or all, against one program or both; without TLS, with
 # TLS, with mutual TLS and with authentication.
@@ -86,6 +88,7 @@ test-full: deps announce $(TARGET_DIR)/etcd/etcd
 	@# The planted bugs that take many seeds to find, with the simulator of `make test`.
 	cargo test --locked --test it -- --ignored mutations:: | tee $(TARGET_DIR)/planted-bugs.txt
 	@grep -q '^test mutations::' $(TARGET_DIR)/planted-bugs.txt
+	go=$$(scripts/go "$(abspath $(TARGET_DIR))/etcd"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
 
 test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine
 	cargo test $(FULL) --tests --no-fail-fast -- --ignored --test-threads=1 --nocapture
@@ -131,9 +134,10 @@ fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly t
 			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
 	done
 
-bench: build $(TARGET_DIR)/etcd/benchmark ## Compare balsa with etcd in ROUNDS (3) rounds, under the loads of kvbench and of etcd's own benchmark; needs a quiet machine and a quarter of an hour
-	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) \
-		--etcd $(TARGET_DIR)/etcd/etcd --benchmark $(TARGET_DIR)/etcd/benchmark --rounds $(ROUNDS)
+bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients and draw charts; ROUNDS (3) of about 4 minutes on a quiet machine; LOADS=small runs one group
+	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --etcd $(TARGET_DIR)/etcd/etcd \
+		--kubebench $(TARGET_DIR)/etcd/kubebench --benchmark $(TARGET_DIR)/etcd/benchmark \
+		--loads $(LOADS) --rounds $(ROUNDS) --charts $(CHARTS)
 
 $(TARGET_DIR)/etcd/etcd:
 	scripts/etcd "$(abspath $(@D))"
@@ -142,6 +146,11 @@ $(TARGET_DIR)/etcd/etcd:
 $(TARGET_DIR)/etcd/benchmark: crates/bench/benchmark/go.mod
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/benchmark" go.etcd.io/etcd/v3/tools/benchmark
+
+# The Kubernetes load, which runs against any endpoint.
+$(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
+	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
+		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/kubebench" .
 
 fmt: ## Format the source
 	cargo fmt --all

@@ -3,10 +3,11 @@
 //! - [`process`]: node processes and clusters that can be paused, killed and restarted;
 //! - [`client`]: a minimal gRPC client;
 //! - [`load`]: a closed-loop load generator that measures latency and throughput;
-//! - [`compare`]: an A/B comparison of two servers under the same load.
+//! - [`compare`]: a comparison of Balsa with etcd under the loads of real clients.
 //!
 //! The `kvbench` binary runs loads and comparisons. The node's process tests use the first two
-//! modules.
+//! modules. The directory `kubebench` holds the Kubernetes load, a Go program that also runs on its
+//! own against any endpoint.
 
 pub mod client;
 pub mod compare;

@@ -3,12 +3,13 @@
 //! Exit codes: 0 if the load ran and no call failed; 1 if calls failed or a bound was missed; 2 if
 //! the load could not run.
 
+use std::fs;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bench::compare::{self, Comparison, Server};
+use bench::compare::{self, Comparison, Results, Selection, Server};
 use bench::load::{self, Client, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
@@ -27,7 +28,7 @@ enum Command {
     Put(LoadArgs),
     /// Read keys
     Get(GetArgs),
-    /// Start Balsa and etcd in turn, run the same loads on both, and show the ratios
+    /// Start Balsa and etcd in turn, run the same loads of real clients on both, and show the ratios
     Compare(CompareArgs),
 }
 
@@ -93,22 +94,37 @@ struct CompareArgs {
     /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
-    /// The path of etcd's benchmark tool, to add its loads to the table
+    /// The path of kubebench, which generates the Kubernetes loads
     #[arg(long, value_name = "PATH")]
-    benchmark: Option<PathBuf>,
+    kubebench: PathBuf,
+    /// The path of etcd's benchmark tool, which generates the small requests
+    #[arg(long, value_name = "PATH")]
+    benchmark: PathBuf,
+    /// The loads to run, separated by commas
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "kubernetes,small")]
+    loads: Vec<Selection>,
     /// The number of nodes per cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
-    /// The number of rounds; each runs Balsa, etcd, etcd and Balsa, in that order
+    /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
     rounds: u8,
-    /// The duration of each load in seconds; the loads of benchmark make 60,000 calls instead
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "5")]
+    /// The duration of each Kubernetes load in seconds; the first compaction runs after 10
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "12")]
     duration: Duration,
+    /// The number of 8 KB pods; loads with other sizes store the same number of bytes
+    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(100..=500_000))]
+    pods: u64,
+    /// The number of requests in each load of small requests
+    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1000..))]
+    requests: u64,
+    /// Write bar charts to this directory, as kubernetes.svg and small-requests.svg
+    #[arg(long, value_name = "DIR")]
+    charts: Option<PathBuf>,
     /// The directory for the nodes' temporary data; must be on a disk, not on tmpfs
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
-    /// Exit with code 1 if a bound is not met
+    /// Exit with code 1 if a bound is not met, a request failed or a watcher missed an event
     #[arg(long)]
     check: bool,
 }
@@ -139,18 +155,7 @@ impl Cli {
                 let plan = args.load.plan(Operation::Get { serializable });
                 report(runtime.block_on(load::run(&plan)))
             }
-            Command::Compare(args) => {
-                let check = args.check;
-                let comparison = args.comparison();
-                let progress = |line: &str| eprintln!("{line}");
-                match runtime.block_on(compare::run(&comparison, progress)) {
-                    Ok(table) => {
-                        let meets_bounds = table.failures() == 0;
-                        finish(&table.to_string(), meets_bounds || !check)
-                    }
-                    Err(error) => fail(&error.to_string()),
-                }
-            }
+            Command::Compare(args) => runtime.block_on(args.run()),
         }
     }
 }
@@ -183,17 +188,46 @@ impl LoadArgs {
 }
 
 impl CompareArgs {
-    fn comparison(self) -> Comparison {
-        Comparison {
+    async fn run(self) -> ExitCode {
+        // Find out now, not after minutes of measuring, if the directory cannot be created.
+        if let Some(directory) = &self.charts
+            && let Err(error) = fs::create_dir_all(directory)
+        {
+            return fail(&format!("cannot create {}: {error}", directory.display()));
+        }
+        let comparison = Comparison {
             balsa: Server { name: "Balsa", path: self.balsa },
             etcd: Server { name: "etcd", path: self.etcd },
+            kubebench: self.kubebench,
             benchmark: self.benchmark,
+            loads: self.loads,
             nodes: self.nodes.into(),
             rounds: self.rounds,
             duration: self.duration,
+            pods: self.pods,
+            requests: self.requests,
             directory: self.data_dir,
+        };
+        let results = match compare::run(&comparison, |line| eprintln!("{line}")).await {
+            Ok(results) => results,
+            Err(error) => return fail(&error.to_string()),
+        };
+        let code = finish(&results.to_string(), !self.check || results.failures().is_empty());
+        match self.charts.map(|directory| write_charts(&results, &directory)) {
+            Some(Err(message)) => fail(&message),
+            _ => code,
         }
     }
+}
+
+fn write_charts(results: &Results, directory: &Path) -> Result<(), String> {
+    for chart in compare::charts(results) {
+        let path = directory.join(chart.file);
+        fs::write(&path, chart.svg)
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        eprintln!("wrote {}", path.display());
+    }
+    Ok(())
 }
 
 /// The load runs on a single thread. If the nodes are on the same machine, a second thread would
@@ -264,6 +298,19 @@ mod tests {
         let plan = args.load.plan(Operation::Get { serializable: true });
         assert_eq!(plan.limit, Limit::Time(Duration::from_millis(500)));
         assert_eq!(plan.client, Client::Rust);
+    }
+
+    #[test]
+    fn a_comparison_runs_all_loads_unless_some_are_selected() {
+        let loads = |flags: &str| {
+            let line = format!("compare --balsa a --etcd b --kubebench c --benchmark d {flags}");
+            let Command::Compare(args) = parse(&line).expect("parse arguments").command else {
+                panic!("expected a comparison")
+            };
+            args.loads
+        };
+        assert_eq!(loads(""), [Selection::Kubernetes, Selection::Small]);
+        assert_eq!(loads("--loads 2kb,fixed-rate"), [Selection::Pods2Kb, Selection::FixedRate]);
     }
 
     #[test]

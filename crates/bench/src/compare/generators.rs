@@ -1,123 +1,157 @@
-//! Runs a load with etcd's `benchmark` tool instead of this crate's clients.
+//! Runs the two load generators, `kubebench` and etcd's `benchmark`, and parses their reports.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{LoadError, Measurement, Operation, Order, Plan, key_of, total_cpu};
+use serde_json::Value;
+
+use super::loads::{CLIENTS, KEY_BYTES, KEYS, TYPICAL_POD_KB, VALUE_BYTES};
+use super::results::Sample;
+use super::{CompareError, Comparison};
+use crate::load::{Operation, total_cpu};
 use crate::process::{Process, Spec};
 
-/// The number of calls. The tool has no option to stop after a duration.
-const CALLS: u64 = 60_000;
-
-/// The number of connections, each to one node.
-const CONNECTIONS: usize = 20;
-
-/// The timeout for the whole run.
+/// How long a generator may run in addition to the comparison's duration.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The latency lines in the tool's report, each with its quantile.
-const LATENCIES: [(&str, f64); 10] = [
-    ("Fastest:", 0.0),
-    ("10% in", 0.1),
-    ("25% in", 0.25),
-    ("50% in", 0.5),
-    ("75% in", 0.75),
-    ("90% in", 0.9),
-    ("95% in", 0.95),
-    ("99% in", 0.99),
-    ("99.9% in", 0.999),
-    ("Slowest:", 1.0),
-];
+/// The number of `kubebench` writers. Each needs at least one pod.
+const WRITERS: u64 = 96;
 
-/// Runs the tool with 60,000 calls over 20 connections, blocking until it exits. The tool always
-/// reads the same key, and chooses its own key order for writes.
-///
-/// # Errors
-///
-/// [`LoadError`]. Failed calls are not an error: they are counted in the result.
-pub fn run_benchmark(program: &Path, plan: &Plan, log: PathBuf) -> Result<Measurement, LoadError> {
-    plan.check()?;
-    let spec = Spec {
-        name: "etcd's benchmark".into(),
-        program: program.to_owned(),
-        args: args(plan).into_iter().map(OsString::from).collect(),
-        env: vec![],
-        log,
-    };
-    let mut process = Process::new(spec);
-    let cpu_before = total_cpu(&plan.pids)?;
-    process.start()?;
-    process.wait(TIMEOUT)?;
-    let cpu = total_cpu(&plan.pids)?.saturating_sub(cpu_before);
-    let report = fs::read(&process.spec().log).unwrap_or_default();
-    let mut measure = parse(&String::from_utf8_lossy(&report)).ok_or_else(|| {
-        LoadError::NoReport { program: program.display().to_string(), log: process.log_end() }
-    })?;
-    measure.cpu = cpu;
-    Ok(measure)
+/// The cluster that a generator runs against.
+#[derive(Debug)]
+pub struct Target {
+    /// The members, as `host:port`.
+    pub endpoints: Vec<String>,
+    /// The members' processes.
+    pub pids: Vec<u32>,
+    /// A new file for the generator's output.
+    pub log: PathBuf,
 }
 
-fn args(plan: &Plan) -> Vec<String> {
-    let mut args = vec![
-        format!("--endpoints={}", plan.endpoints.join(",")),
-        format!("--conns={CONNECTIONS}"),
-        format!("--clients={}", plan.clients),
-        "--precise".into(),
+/// Runs `kubebench` at `rate` writes per second, or in a closed loop if `rate` is 0. Blocks until
+/// it exits.
+pub fn kubebench(
+    comparison: &Comparison,
+    target: &Target,
+    pod_kb: u64,
+    rate: u64,
+) -> Result<Sample, CompareError> {
+    let pids: Vec<String> = target.pids.iter().map(u32::to_string).collect();
+    let args = [
+        format!("--pids={}", pids.join(",")),
+        format!("--writers={WRITERS}"),
+        format!("--pods={}", (comparison.pods * TYPICAL_POD_KB / pod_kb).max(WRITERS)),
+        format!("--pod-bytes={}", pod_kb * 1024),
+        format!("--rate={rate}"),
+        format!("--duration={}ms", comparison.duration.as_millis()),
+        // With the default of 10 s, a run would end before the first compaction.
+        "--compact-interval=5s".into(),
+        "--json".into(),
     ];
-    match plan.operation {
+    run(&comparison.kubebench, &args, target, TIMEOUT + comparison.duration, parse_kubebench)
+}
+
+/// Runs etcd's `benchmark`, and blocks until it exits. Its gets all read the same key.
+pub fn benchmark(
+    comparison: &Comparison,
+    target: &Target,
+    operation: Operation,
+    connections: usize,
+) -> Result<Sample, CompareError> {
+    let args = benchmark_args(operation, connections, comparison.requests);
+    let cpu_before = total_cpu(&target.pids)?;
+    let sample = run(&comparison.benchmark, &args, target, TIMEOUT, parse_benchmark)?;
+    let cpu = total_cpu(&target.pids)?.saturating_sub(cpu_before);
+    Ok(Sample { cpu_us: cpu.as_secs_f64() * 1e6 / comparison.requests as f64, ..sample })
+}
+
+/// Runs a generator and parses its output. The exit code is ignored, because a generator whose
+/// requests failed still prints a report that lists them.
+fn run(
+    program: &Path,
+    args: &[String],
+    target: &Target,
+    timeout: Duration,
+    parse: fn(&str) -> Option<Sample>,
+) -> Result<Sample, CompareError> {
+    let name = program.display().to_string();
+    let endpoints = format!("--endpoints={}", target.endpoints.join(","));
+    let mut process = Process::new(Spec {
+        name: name.clone(),
+        program: program.to_owned(),
+        args: [&endpoints].into_iter().chain(args).map(OsString::from).collect(),
+        env: vec![],
+        log: target.log.clone(),
+    });
+    process.start()?;
+    process.wait(timeout)?;
+    let output = fs::read(&target.log).unwrap_or_default();
+    parse(&String::from_utf8_lossy(&output))
+        .ok_or_else(|| CompareError::NoReport { program: name, log: process.log_end() })
+}
+
+fn benchmark_args(operation: Operation, connections: usize, requests: u64) -> Vec<String> {
+    let mut args =
+        vec![format!("--conns={connections}"), format!("--clients={CLIENTS}"), "--precise".into()];
+    match operation {
         Operation::Put => args.extend([
             "put".into(),
-            format!("--key-size={}", plan.key_size),
-            format!("--val-size={}", plan.value_size),
-            format!("--key-space-size={}", plan.keys),
+            format!("--key-size={KEY_BYTES}"),
+            format!("--val-size={VALUE_BYTES}"),
+            format!("--key-space-size={KEYS}"),
         ]),
-        Operation::Get { serializable } => {
-            let key = key_of(0, Order::Sequential, plan.keys, plan.key_size);
-            args.extend([
-                "range".into(),
-                String::from_utf8_lossy(&key).into_owned(),
-                format!("--consistency={}", if serializable { "s" } else { "l" }),
-            ]);
-        }
+        Operation::Get { serializable } => args.extend([
+            "range".into(),
+            // The first key of the fill.
+            "0".repeat(KEY_BYTES),
+            format!("--consistency={}", if serializable { "s" } else { "l" }),
+        ]),
     }
-    args.push(format!("--total={CALLS}"));
+    args.push(format!("--total={requests}"));
     args
 }
 
-/// Parses the tool's report. It lists only some latency quantiles, so the others are interpolated.
-fn parse(report: &str) -> Option<Measurement> {
+fn parse_kubebench(output: &str) -> Option<Sample> {
+    // gRPC may log to stderr, which goes to the same file.
+    let report: Value =
+        serde_json::from_str(output.lines().rfind(|line| line.starts_with('{'))?).ok()?;
+    let problems = report["problems"].as_array()?.iter().filter_map(Value::as_str);
+    Some(Sample {
+        rate: report["writes_per_second"].as_f64()?,
+        // The field is omitted if it is 0.
+        cpu_us: report["cpu_us_per_write"].as_f64().unwrap_or_default(),
+        p99_ms: report["write"]["p99_ms"].as_f64()?,
+        watch_lag_p99_ms: Some(report["watch_lag"]["p99_ms"].as_f64()?),
+        peak_memory_mb: Some(report["peak_memory_mb"].as_f64()?),
+        problems: problems.map(str::to_owned).collect(),
+    })
+}
+
+/// Parses a report of `benchmark`, which does not include the CPU time.
+fn parse_benchmark(output: &str) -> Option<Sample> {
     let number = |name: &str| {
-        let rest = report.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
+        let rest = output.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
         rest.split_whitespace().next()?.parse::<f64>().ok()
     };
-    let mut measure = Measurement::new();
-    measure.elapsed = Duration::try_from_secs_f64(number("Total:")?).ok()?;
-    let (_, failures) = report.split_once("Error distribution:").unwrap_or_default();
-    for line in failures.lines() {
-        let Some((count, error)) = line.trim().split_once("]\t") else { continue };
-        let count: u64 = count.strip_prefix('[')?.parse().ok()?;
-        (0..count).for_each(|_| measure.add_failure(|| error.to_owned()));
-    }
-    let calls = CALLS.checked_sub(measure.errors)?;
-    let latencies: Option<Vec<(f64, f64)>> =
-        LATENCIES.iter().map(|(name, quantile)| Some((*quantile, number(name)?))).collect();
-    let latencies = latencies?;
-    for call in 1..=calls {
-        let quantile = call as f64 / calls as f64;
-        let interval = latencies.iter().skip(1).position(|(to, _)| quantile <= *to)?;
-        let ((from, low), (to, high)) = (latencies[interval], latencies[interval + 1]);
-        let seconds = low + (high - low) * (quantile - from) / (to - from);
-        measure.add_success(Duration::try_from_secs_f64(seconds).ok()?);
-    }
-    Some(measure)
+    let (_, errors) = output.split_once("Error distribution:").unwrap_or_default();
+    let errors = errors.lines().filter_map(|line| line.trim().strip_prefix('[')?.split_once("]\t"));
+    Some(Sample {
+        rate: number("Requests/sec:")?,
+        cpu_us: 0.0,
+        p99_ms: number("99% in")? * 1000.0,
+        watch_lag_p99_ms: None,
+        peak_memory_mb: None,
+        problems: errors
+            .map(|(count, error)| format!("{count} requests failed: {error}"))
+            .collect(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::{Client, Limit};
 
     const REPORT: &str = "
 Summary:
@@ -143,58 +177,52 @@ Latency distribution:
   99.9% in 0.1 secs.
 ";
 
-    fn plan(operation: Operation) -> Plan {
-        Plan {
-            operation,
-            endpoints: vec!["a:1".into(), "b:2".into()],
-            client: Client::Go,
-            clients: 200,
-            clients_per_connection: 20,
-            limit: Limit::Calls(1),
-            keys: 10_000,
-            order: Order::Random,
-            key_size: 8,
-            value_size: 256,
-            call_timeout: Duration::from_secs(1),
-            pids: vec![],
-        }
+    #[test]
+    fn a_benchmark_report_becomes_a_sample() {
+        let sample = parse_benchmark(REPORT).expect("parse report");
+        assert_eq!((sample.rate, sample.p99_ms, sample.problems.len()), (15_000.0, 10.0, 0));
+
+        let errors = "\nError distribution:\n  [20]\ttoo many requests\n";
+        let sample = parse_benchmark(&format!("{REPORT}{errors}")).expect("parse report");
+        assert_eq!(sample.problems, ["20 requests failed: too many requests"]);
     }
 
     #[test]
-    fn a_report_becomes_a_result() {
-        let measure = parse(REPORT).expect("parse report");
-        assert_eq!((measure.successes(), measure.errors), (CALLS, 0));
-        assert_eq!(measure.throughput(), 15_000.0);
-        for (quantile, ms) in [(0.5, 4.0), (0.99, 10.0), (1.0, 500.0)] {
-            let found = measure.latency_ms(quantile);
-            assert!((found / ms - 1.0).abs() < 0.01, "{quantile}: {found} instead of {ms}");
-        }
-    }
-
-    #[test]
-    fn failed_calls_in_a_report_are_counted() {
-        let failures = "\nError distribution:\n  [20]\ttoo many requests\n  [3]\tother\n";
-        let measure = parse(&format!("{REPORT}{failures}")).expect("parse report");
-        assert_eq!((measure.successes(), measure.errors), (CALLS - 23, 23));
-        assert_eq!(measure.first_error.as_deref(), Some("too many requests"));
-    }
-
-    #[test]
-    fn the_tool_gets_the_plan() {
-        assert_eq!(
-            args(&plan(Operation::Put)).join(" "),
-            "--endpoints=a:1,b:2 --conns=20 --clients=200 --precise put --key-size=8 \
-             --val-size=256 --key-space-size=10000 --total=60000"
+    fn a_kubebench_report_becomes_a_sample() {
+        let output = concat!(
+            "a log line\n",
+            r#"{"writes_per_second":1,"cpu_us_per_write":2.5,"write":{"p99_ms":3},"#,
+            r#""watch_lag":{"p99_ms":4},"peak_memory_mb":5,"problems":["missed revision 7"]}"#,
         );
-        let get = args(&plan(Operation::Get { serializable: true })).join(" ");
-        assert!(get.ends_with("range 00000000 --consistency=s --total=60000"), "{get}");
+        let expected = Sample {
+            rate: 1.0,
+            cpu_us: 2.5,
+            p99_ms: 3.0,
+            watch_lag_p99_ms: Some(4.0),
+            peak_memory_mb: Some(5.0),
+            problems: vec!["missed revision 7".into()],
+        };
+        assert_eq!(parse_kubebench(output), Some(expected));
+        assert_eq!(parse_kubebench("{}"), None);
     }
 
     #[test]
-    fn a_tool_without_a_report_is_named_in_the_error() {
+    fn benchmark_gets_the_load_as_arguments() {
+        assert_eq!(
+            benchmark_args(Operation::Put, 20, 1000).join(" "),
+            "--conns=20 --clients=200 --precise put --key-size=8 --val-size=256 \
+             --key-space-size=10000 --total=1000"
+        );
+        let get = benchmark_args(Operation::Get { serializable: true }, 1, 1000).join(" ");
+        assert!(get.ends_with("range 00000000 --consistency=s --total=1000"), "{get}");
+    }
+
+    #[test]
+    fn a_generator_without_a_report_is_named_in_the_error() {
         let directory = tempfile::tempdir().expect("create temp dir");
-        let log = directory.path().join("log");
-        let error = run_benchmark(Path::new("/bin/echo"), &plan(Operation::Put), log)
+        let endpoints = vec!["a:1".into(), "b:2".into()];
+        let target = Target { endpoints, pids: vec![], log: directory.path().join("log") };
+        let error = run(Path::new("/bin/echo"), &[], &target, TIMEOUT, parse_benchmark)
             .expect_err("echo prints no report")
             .to_string();
         assert!(error.starts_with("/bin/echo printed no complete report"), "{error}");

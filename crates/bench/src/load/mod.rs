@@ -5,7 +5,6 @@
 //! caller's runtime. A single-threaded runtime uses the least CPU time, which matters if the nodes
 //! run on the same machine.
 
-mod benchmark;
 mod measure;
 mod plan;
 
@@ -21,7 +20,6 @@ use tonic::Status;
 use crate::client::Connection;
 use crate::process::{ProcessError, cpu_time};
 
-pub use benchmark::run_benchmark;
 pub use measure::Measurement;
 pub use plan::{Client, Limit, Operation, Order, Plan, PlanError};
 use plan::{Values, key_of};
@@ -35,17 +33,9 @@ pub enum LoadError {
     /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// A process's CPU time could not be read, or etcd's tool could not be run.
+    /// A process's CPU time could not be read.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The output of etcd's tool could not be parsed.
-    #[error("{program} printed no complete report; is it etcd's benchmark? It printed:\n{log}")]
-    NoReport {
-        /// The tool's path.
-        program: String,
-        /// The last lines of its output.
-        log: String,
-    },
     /// A node is unreachable.
     #[error("{endpoint} is unreachable ({reason}); is the node running?")]
     Unreachable {
@@ -166,7 +156,8 @@ async fn client_loop(
     measure
 }
 
-fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
+/// The sum of the processes' CPU times.
+pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
     pids.iter().map(|pid| cpu_time(*pid)).sum()
 }
 
