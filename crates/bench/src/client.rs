@@ -32,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum response size in bytes, enough for one page of a read of all keys.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A connection to one node, or a load-balanced set of connections to several.
+/// A connection to one node.
 #[derive(Clone, Debug)]
 pub struct Connection {
     kv: KvClient<Channel>,
@@ -47,24 +47,7 @@ impl Connection {
     ///
     /// If `endpoint` is not a valid address, or if called outside a tokio runtime.
     pub fn new(endpoint: &str) -> Self {
-        Self::with_channel(parse_endpoint(endpoint).connect_with_connector_lazy(Connector))
-    }
-
-    /// Creates one connection to each `host:port`, and balances calls across them at random.
-    ///
-    /// This is how the `etcd-client` crate connects. Unlike [`new`](Self::new), it sends each call
-    /// in several packets (see `Connector`).
-    ///
-    /// # Panics
-    ///
-    /// See [`new`](Self::new).
-    pub fn balanced(endpoints: &[String]) -> Self {
-        Self::with_channel(Channel::balance_list(
-            endpoints.iter().map(|endpoint| parse_endpoint(endpoint)),
-        ))
-    }
-
-    fn with_channel(channel: Channel) -> Self {
+        let channel = parse_endpoint(endpoint).connect_with_connector_lazy(Connector);
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES),
             maintenance: MaintenanceClient::new(channel.clone()),

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bench::compare::{self, Comparison, Results, Selection, Server};
-use bench::load::{self, Client, Limit, LoadError, Measurement, Operation, Order, Plan};
+use bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
 
@@ -42,13 +42,10 @@ struct LoadArgs {
     /// The nodes, as host:port; clients are spread across them
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// The client library whose use of connections and packets to imitate
-    #[arg(long, value_enum, default_value_t = Client::Go)]
-    client: Client,
     /// The number of concurrent clients, each with one request in flight
     #[arg(long, default_value_t = 1)]
     clients: usize,
-    /// The number of clients per connection; has no effect with --client rust
+    /// The number of clients per connection
     #[arg(long, default_value_t = 20)]
     clients_per_connection: usize,
     /// Stop after this many calls
@@ -170,7 +167,6 @@ impl LoadArgs {
         Plan {
             operation,
             endpoints: self.endpoints.iter().map(without_scheme).collect(),
-            client: self.client,
             clients: self.clients,
             clients_per_connection: self.clients_per_connection,
             limit,
@@ -285,19 +281,17 @@ mod tests {
         assert_eq!(plan.endpoints, ["a:1", "b:2"]);
         assert_eq!((plan.clients, plan.limit, plan.value_size), (3, Limit::Calls(9), 4));
         assert_eq!((plan.key_size, plan.pids), (8, vec![7, 8]));
-        assert_eq!(plan.client, Client::Go);
     }
 
     #[test]
-    fn a_get_takes_a_duration_a_consistency_and_a_client() {
-        let line = "get --duration 0.5 --consistency s --client rust";
+    fn a_get_takes_a_duration_and_a_consistency() {
+        let line = "get --duration 0.5 --consistency s";
         let Command::Get(args) = parse(line).expect("parse arguments").command else {
             panic!("expected a get")
         };
         assert!(matches!(args.consistency, Consistency::S));
         let plan = args.load.plan(Operation::Get { serializable: true });
         assert_eq!(plan.limit, Limit::Time(Duration::from_millis(500)));
-        assert_eq!(plan.client, Client::Rust);
     }
 
     #[test]
@@ -319,7 +313,6 @@ mod tests {
         assert!(parse("put --total 1 --duration 1").is_err());
         assert!(parse("put --duration 0").expect_err("zero duration").contains("than 0"));
         assert!(parse("put --duration -1").is_err());
-        assert!(parse("put --total 1 --client c").expect_err("no such client").contains("rust"));
         assert!(parse("compare --balsa a").expect_err("no etcd").contains("--etcd"));
     }
 }

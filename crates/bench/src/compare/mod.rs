@@ -28,7 +28,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use thiserror::Error;
 
-use crate::load::{self, Client, Limit, LoadError, Operation, Order, Plan};
+use crate::load::{self, Limit, LoadError, Operation, Order, Plan};
 use crate::process::{Cluster, Options, ProcessError};
 
 pub use chart::{Chart, charts};
@@ -221,7 +221,6 @@ fn fill(endpoints: Vec<String>) -> Plan {
     Plan {
         operation: Operation::Put,
         endpoints,
-        client: Client::Go,
         clients: loads::CLIENTS,
         clients_per_connection: 20,
         limit: Limit::Calls(KEYS),

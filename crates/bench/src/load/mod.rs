@@ -21,7 +21,7 @@ use crate::client::Connection;
 use crate::process::{ProcessError, cpu_time};
 
 pub use measure::Measurement;
-pub use plan::{Client, Limit, Operation, Order, Plan, PlanError};
+pub use plan::{Limit, Operation, Order, Plan, PlanError};
 use plan::{Values, key_of};
 
 /// A client stops after this many consecutive failures.
@@ -124,10 +124,7 @@ async fn connect(plan: &Plan) -> Result<Vec<Connection>, LoadError> {
         connection.status(plan.call_timeout).await.map_err(unreachable)?;
         connections.push(connection);
     }
-    Ok(match plan.client {
-        Client::Go => connections,
-        Client::Rust => vec![Connection::balanced(&plan.endpoints)],
-    })
+    Ok(connections)
 }
 
 async fn client_loop(
@@ -172,7 +169,6 @@ mod tests {
         let plan = Plan {
             operation: Operation::Get { serializable: true },
             endpoints: vec![endpoint.clone()],
-            client: Client::Rust,
             clients: 1,
             clients_per_connection: 1,
             limit: Limit::Calls(1),
@@ -193,7 +189,6 @@ mod tests {
             plan: Plan {
                 operation: Operation::Put,
                 endpoints: vec![],
-                client: Client::Go,
                 clients: 1,
                 clients_per_connection: 1,
                 limit,

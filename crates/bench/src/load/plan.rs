@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ValueEnum;
 use thiserror::Error;
 
 /// The maximum number of clients.
@@ -22,17 +21,6 @@ pub enum Operation {
         /// Whether to read the node's local state, which may be stale.
         serializable: bool,
     },
-}
-
-/// The client library whose use of connections and packets the load imitates. The clients
-/// themselves are always `kvbench`'s own, written in Rust.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Client {
-    /// etcd's Go client: one packet per call, and each connection goes to one node
-    Go,
-    /// The etcd-client crate: several packets per call, and all clients share one connection to
-    /// each node
-    Rust,
 }
 
 /// The order in which keys are used.
@@ -61,11 +49,9 @@ pub struct Plan {
     pub operation: Operation,
     /// The nodes, as `host:port`. Connections are spread across them.
     pub endpoints: Vec<String>,
-    /// The client library to imitate.
-    pub client: Client,
     /// The number of clients. Each has one call in flight.
     pub clients: usize,
-    /// The maximum number of clients per connection with [`Client::Go`].
+    /// The maximum number of clients per connection.
     pub clients_per_connection: usize,
     /// When the load ends.
     pub limit: Limit,
@@ -134,10 +120,7 @@ impl Plan {
 
     /// The number of connections.
     pub fn connections(&self) -> usize {
-        match self.client {
-            Client::Go => self.clients.div_ceil(self.clients_per_connection).max(1),
-            Client::Rust => self.endpoints.len(),
-        }
+        self.clients.div_ceil(self.clients_per_connection).max(1)
     }
 }
 
@@ -208,7 +191,6 @@ mod tests {
         Plan {
             operation: Operation::Put,
             endpoints: vec!["127.0.0.1:2379".into()],
-            client: Client::Go,
             clients: 41,
             clients_per_connection: 20,
             limit: Limit::Calls(10),
@@ -226,7 +208,6 @@ mod tests {
         assert_eq!(plan().check(), Ok(()));
         assert_eq!(plan().connections(), 3);
         assert_eq!(Plan { clients: 40, ..plan() }.connections(), 2);
-        assert_eq!(Plan { client: Client::Rust, ..plan() }.connections(), 1, "one for each node");
     }
 
     #[test]

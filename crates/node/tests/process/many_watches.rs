@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bench::client::Connection;
-use bench::load::{self, Client, Limit, Operation, Order, Plan};
+use bench::load::{self, Limit, Operation, Order, Plan};
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchProgressRequest};
 use tokio::sync::watch;
@@ -271,7 +271,6 @@ async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
     let plan = Plan {
         operation: Operation::Put,
         endpoints: cluster.endpoints(),
-        client: Client::Go,
         clients: 200,
         clients_per_connection: 20,
         limit: Limit::Time(Duration::from_millis(400)),
