@@ -134,7 +134,7 @@ fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly t
 			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
 	done
 
-bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients and draw charts; ROUNDS (3) of about 4 minutes on a quiet machine; LOADS=small runs one group
+bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients and draw charts; needs a quiet machine and 4 to 5 minutes for each of ROUNDS (3); LOADS=small runs one group
 	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --etcd $(TARGET_DIR)/etcd/etcd \
 		--kubebench $(TARGET_DIR)/etcd/kubebench --benchmark $(TARGET_DIR)/etcd/benchmark \
 		--loads $(LOADS) --rounds $(ROUNDS) --charts $(CHARTS)
