@@ -5,7 +5,6 @@
 //! caller's runtime. A single-threaded runtime uses the least CPU time, which matters if the nodes
 //! run on the same machine.
 
-mod benchmark;
 mod measure;
 mod plan;
 
@@ -21,9 +20,8 @@ use tonic::Status;
 use crate::client::Connection;
 use crate::process::{ProcessError, cpu_time};
 
-pub use benchmark::run_benchmark;
 pub use measure::Measurement;
-pub use plan::{Client, Limit, Operation, Order, Plan, PlanError};
+pub use plan::{Limit, Operation, Order, Plan, PlanError};
 use plan::{Values, key_of};
 
 /// A client stops after this many consecutive failures.
@@ -35,17 +33,9 @@ pub enum LoadError {
     /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// A process's CPU time could not be read, or etcd's tool could not be run.
+    /// A process's CPU time could not be read.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The output of etcd's tool could not be parsed.
-    #[error("{program} printed no complete report; is it etcd's benchmark? It printed:\n{log}")]
-    NoReport {
-        /// The tool's path.
-        program: String,
-        /// The last lines of its output.
-        log: String,
-    },
     /// A node is unreachable.
     #[error("{endpoint} is unreachable ({reason}); is the node running?")]
     Unreachable {
@@ -134,10 +124,7 @@ async fn connect(plan: &Plan) -> Result<Vec<Connection>, LoadError> {
         connection.status(plan.call_timeout).await.map_err(unreachable)?;
         connections.push(connection);
     }
-    Ok(match plan.client {
-        Client::Go => connections,
-        Client::Rust => vec![Connection::balanced(&plan.endpoints)],
-    })
+    Ok(connections)
 }
 
 async fn client_loop(
@@ -166,7 +153,8 @@ async fn client_loop(
     measure
 }
 
-fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
+/// The sum of the processes' CPU times.
+pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
     pids.iter().map(|pid| cpu_time(*pid)).sum()
 }
 
@@ -181,7 +169,6 @@ mod tests {
         let plan = Plan {
             operation: Operation::Get { serializable: true },
             endpoints: vec![endpoint.clone()],
-            client: Client::Rust,
             clients: 1,
             clients_per_connection: 1,
             limit: Limit::Calls(1),
@@ -202,7 +189,6 @@ mod tests {
             plan: Plan {
                 operation: Operation::Put,
                 endpoints: vec![],
-                client: Client::Go,
                 clients: 1,
                 clients_per_connection: 1,
                 limit,
