@@ -155,6 +155,12 @@ pub trait File: Send + Sync {
     ///
     /// If an I/O operation fails.
     fn length(&self) -> io::Result<u64>;
+
+    /// Advises the operating system not to read ahead, because the file gets small synced writes.
+    ///
+    /// Linux reads ahead into pages of up to 2 MiB. Every later write into such a page, and every
+    /// sync, then processes the whole page.
+    fn disable_readahead(&self) {}
 }
 
 /// A lock that is released when it is dropped.

@@ -161,6 +161,12 @@ impl File for OsFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
+
+    #[cfg(target_os = "linux")]
+    fn disable_readahead(&self) {
+        // This is only advice, so a failure changes nothing.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+    }
 }
 
 /// The kernel releases the lock when the file is closed, even if the process is killed.

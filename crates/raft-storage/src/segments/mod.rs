@@ -434,6 +434,7 @@ fn create_segment(files: &dyn Files, header: &SegmentHeader) -> Result<SegmentFi
     let path = files.describe(&name);
     let failed = |operation, error| StorageError::io(operation, path.clone(), error);
     let file = files.create(&name).map_err(|error| failed("create", error))?;
+    file.disable_readahead();
     file.preallocate(header.length).map_err(|error| failed("preallocate", error))?;
     file.write_at(0, &header.encode()).map_err(|error| failed("write", error))?;
     file.sync().map_err(|error| failed("sync", error))?;

@@ -178,6 +178,7 @@ impl SegmentFile {
         let failed = |error| StorageError::io("open", path.clone(), error);
         let file = files.open(&name.file_name()).map_err(failed)?;
         let length = file.length().map_err(failed)?;
+        file.disable_readahead();
         Ok(SegmentFile { name, file, path, length })
     }
 
@@ -286,7 +287,7 @@ impl SegmentFile {
         let mut rest = Rest::default();
         let mut offset = from;
         while offset + SECTOR <= self.length {
-            if file.get(offset, SECTOR)?.iter().any(|byte| *byte != 0) {
+            if file.get(offset, SECTOR)? != [0; SECTOR as usize] {
                 let start = rest.nonzero.map_or(offset, |(start, _)| start);
                 rest.nonzero = Some((start, offset + SECTOR));
                 let slot = frame::read(&mut file, offset, self.name.id)?;
