@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_storage::{Keyspace, Mutation, Order, Scan, StateView, StorageError};
+use twox_hash::XxHash3_128;
 
 use super::rows::{KEYSPACE_COUNT, LATEST};
 
@@ -146,10 +147,11 @@ const ROW_OVERHEAD: usize = 128;
 /// row is also in the store, so it can be evicted at any time.
 ///
 /// Rows are kept in two generations. When the young generation is full, it replaces the old one,
-/// whose rows are evicted.
+/// whose rows are evicted. They are indexed by a hash of the key, since keys with long common
+/// prefixes are slow to compare. A collision evicts the other row.
 pub(crate) struct RowCache {
-    young: BTreeMap<Bytes, Bytes>,
-    old: BTreeMap<Bytes, Bytes>,
+    young: BTreeMap<u64, (Box<[u8]>, Bytes)>,
+    old: BTreeMap<u64, (Box<[u8]>, Bytes)>,
     /// The size of the young generation.
     bytes: usize,
     generation_bytes: usize,
@@ -157,28 +159,30 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        self.young.get(key).or_else(|| self.old.get(key))
+        let hash = hash(key);
+        let (found, row) = self.young.get(&hash).or_else(|| self.old.get(&hash))?;
+        (**found == *key).then_some(row)
     }
 
     /// Sets the current row of a key, or deletes it.
     pub fn set(&mut self, key: &[u8], row: Option<&Bytes>) {
-        self.old.remove(key);
-        if let Some(before) = self.young.remove(key) {
-            self.bytes -= size(key, &before);
+        let hash = hash(key);
+        let row = row.filter(|row| size(key, row) <= self.generation_bytes / 16);
+        let added = row.map_or(0, |row| size(key, row));
+        if self.bytes + added > self.generation_bytes {
+            (self.old, self.bytes) = (std::mem::take(&mut self.young), 0);
         }
-        let Some(row) = row else { return };
-        let size = size(key, row);
-        if size > self.generation_bytes / 16 {
-            return;
-        }
-        if self.bytes + size > self.generation_bytes {
-            self.old = std::mem::take(&mut self.young);
-            self.bytes = 0;
-        }
-        // The key may be a slice of a large command, which must not be pinned in memory.
-        self.young.insert(Bytes::copy_from_slice(key), row.clone());
-        self.bytes += size;
+        self.old.remove(&hash);
+        let replaced = match row {
+            Some(row) => self.young.insert(hash, (key.into(), row.clone())),
+            None => self.young.remove(&hash),
+        };
+        self.bytes = self.bytes + added - replaced.map_or(0, |(key, row)| size(&key, &row));
     }
+}
+
+fn hash(key: &[u8]) -> u64 {
+    XxHash3_128::oneshot(key) as u64
 }
 
 impl Default for RowCache {
@@ -245,7 +249,7 @@ mod tests {
             recent.set(&number.to_be_bytes(), Some(&row(1)));
             recent.set(b"kept", Some(&row(number as u8)));
             assert_eq!(recent.get(b"kept"), Some(&row(number as u8)));
-            let held: usize = recent.young.iter().map(|(key, row)| size(key, row)).sum();
+            let held: usize = recent.young.values().map(|(key, row)| size(key, row)).sum();
             assert_eq!(recent.bytes, held);
             assert!(held <= 10_000);
         }

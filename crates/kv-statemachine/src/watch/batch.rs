@@ -71,7 +71,7 @@ pub(super) struct Plan<'a> {
     /// See [`WatchConfig::queue_bytes`](super::WatchConfig::queue_bytes).
     pub queue_bytes: usize,
     /// Versions that need not be read, by the change that wrote them.
-    pub known: &'a BTreeMap<Change, &'a Version>,
+    pub known: &'a BTreeMap<Change, Version>,
 }
 
 /// The events of consecutive revisions.
@@ -120,7 +120,7 @@ impl EventBatch {
                 continue;
             }
             let with_previous = concerned.iter().any(|watcher| watcher.request.prev_kv);
-            let written = plan.known.get(&change.at).copied();
+            let written = plan.known.get(&change.at);
             let event = read_event(plan.view, &change, written, with_previous)?;
             bytes += event.bytes() + concerned.len() * size_of::<Event>();
             let skipped_before = batch.skipped.len();

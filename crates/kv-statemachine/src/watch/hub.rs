@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use raft_core::planted;
-use raft_storage::{Mutation, StorageError};
+use raft_storage::{Mutation, StateView, StorageError};
 
 use super::WatchConfig;
 use super::batch::{EventBatch, Plan, WatcherIndex};
 use super::queue::{Counts, Queue, WatchCounts, Watcher, lock, wake};
-use crate::mvcc::rows::{Change, LATEST, VALUES, Value, Version, changes};
+use crate::mvcc::overlay::{Overlay, RowCache};
+use crate::mvcc::rows::{Change, ENDED, LATEST, VALUES, Version, changes};
 use crate::read::view::{KvView, LatestView};
 
 /// The value of [`WatchHub::read_through`] if there are no watchers.
@@ -165,7 +166,7 @@ impl WatchHub {
         let mut index = WatcherIndex::default();
         late.iter().for_each(|watcher| index.insert(watcher));
         while first <= through && !index.is_empty() {
-            first = self.deliver(view, first, through, &mut index, &BTreeMap::new())? + 1;
+            first = self.deliver(&*view.view, first, through, &mut index, &BTreeMap::new())? + 1;
         }
         joining.extend(index.take());
         Ok(joining)
@@ -187,33 +188,34 @@ impl WatchHub {
         if watchers.is_empty() {
             return Ok(view.revision());
         }
-        let (mut versions, mut values) = (Vec::new(), BTreeMap::new());
-        for row in &rows {
+        let mut cached = Overlay::new(Arc::clone(&view.view), RowCache::default());
+        let mut known = BTreeMap::new();
+        for row in rows {
             match row {
-                Mutation::Put(LATEST, _, row) => versions.push(Version::decode("latest", row)?),
-                Mutation::Put(_, id, value) => drop(values.insert(&id[..], value)),
+                // The view may be older than this row, and then has another one for the key.
+                Mutation::Put(LATEST, _, row) => {
+                    let version = Version::decode("latest", &row)?;
+                    known.insert(version.written, version);
+                }
+                // A snapshot that was installed since may lack the value of this version.
+                Mutation::Put(ENDED, ..) if first <= view.compact_revision() => {}
+                Mutation::Put(space, id, row) => cached.put(space, id, row),
                 Mutation::Delete(..) => {}
             }
         }
-        for version in &mut versions {
-            if let Some(value) = values.get(&version.written.encode()[..]) {
-                version.value = Value::Inline(Bytes::clone(value));
-            }
-        }
-        let known = versions.iter().map(|version| (version.written, version)).collect();
-        self.deliver(view, first, view.revision(), watchers, &known)
+        self.deliver(&cached, first, view.revision(), watchers, &known)
     }
 
     fn deliver(
         &self,
-        view: &KvView,
+        view: &dyn StateView,
         first: i64,
         last: i64,
         watchers: &mut WatcherIndex,
-        known: &BTreeMap<Change, &Version>,
+        known: &BTreeMap<Change, Version>,
     ) -> Result<i64, StorageError> {
         let &WatchConfig { live_changes: changes, queue_bytes, .. } = self.config();
-        let plan = Plan { view: view.view.as_ref(), first, last, changes, queue_bytes, known };
+        let plan = Plan { view, first, last, changes, queue_bytes, known };
         let memory = |queue: &Queue| queue.memory.events.empty_permit();
         let mut batch = EventBatch::read(&plan, watchers, memory)?;
         batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(first));
@@ -229,20 +231,20 @@ impl WatchHub {
         WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }
     }
 
-    /// Caches a commit's new versions for the next [`WatchHub::distribute`], if there is room. This
-    /// saves a lookup per event; anything not cached is read from the store.
+    /// Caches a commit's versions and values for the next [`WatchHub::distribute`], if there is
+    /// room. This saves up to three lookups per event; anything else is read from the store.
     pub(crate) fn offer(&self, batch: &[Mutation]) {
         if self.read_through() == NO_WATCHERS {
             return;
         }
         let (rows, bytes) = &mut *lock(&self.offered);
         for mutation in batch {
-            if let Mutation::Put(space @ (LATEST | VALUES), key, row) = mutation
+            if let Mutation::Put(space @ (LATEST | ENDED | VALUES), key, row) = mutation
                 && *bytes + row.len() <= MAX_OFFERED_BYTES
             {
                 *bytes += size_of::<Mutation>() + row.len();
                 // The key of a version is not needed, and may be a slice of a large command.
-                let key = if *space == VALUES { key.clone() } else { Bytes::new() };
+                let key = if *space == LATEST { Bytes::new() } else { key.clone() };
                 rows.push(Mutation::Put(*space, key, row.clone()));
             }
         }
