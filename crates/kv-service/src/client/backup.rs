@@ -59,7 +59,7 @@ impl Backup {
 
 impl Client {
     /// Starts a backup of the keys with their history, the leases, the users and the roles. Returns
-    /// once the backup's size is known, which takes one pass over all data. Reads and writes
+    /// once the backup's size is known, which takes one pass over all keys. Reads and writes
     /// continue.
     ///
     /// The backup includes all writes that were acknowledged before the call. If this member cannot

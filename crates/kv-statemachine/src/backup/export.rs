@@ -11,15 +11,16 @@ use super::{
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{Change, ChangeRow, changes, written_version};
+use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, written_version};
 use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
+type ReadValue<'a> = &'a dyn Fn(&Version) -> Result<Bytes, StorageError>;
 
 /// A backup of one view, with a known size.
 ///
-/// The first pages of a database record its size, so the state is read twice: once to measure the
-/// backup and once to write it. This needs no temporary file and little memory.
+/// The first pages of a database record its size, so the keys are read twice: once to measure the
+/// backup and once to write it, with the values. This needs no temporary file and little memory.
 pub struct Export {
     view: KvView,
     meta: Meta,
@@ -32,7 +33,8 @@ impl Export {
     ///
     /// If the disk fails or the export is cancelled.
     pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Export, BackupError> {
-        let meta = write_buckets(&view, &mut Discard { is_cancelled })?;
+        let zeros = |version: &Version| Ok(vec![0; version.value_bytes()].into());
+        let meta = write_buckets(&view, &zeros, &mut Discard { is_cancelled })?;
         Ok(Export { view, meta })
     }
 
@@ -48,13 +50,17 @@ impl Export {
     /// If the disk or `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
         self.meta.write(out)?;
-        let meta = write_buckets(&self.view, out)?;
+        let meta = write_buckets(&self.view, &|version| version.value(&*self.view.view), out)?;
         assert_eq!(meta, self.meta, "a view does not change");
         Ok(())
     }
 }
 
-fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError> {
+fn write_buckets(
+    view: &KvView,
+    value: ReadValue,
+    out: &mut dyn Write,
+) -> Result<Meta, BackupError> {
     let (auth, status) = (view.auth(), view.auth().status());
     let named = |name: &str, value: &[u8]| -> Row {
         Ok((Bytes::copy_from_slice(name.as_bytes()), Bytes::copy_from_slice(value)))
@@ -68,7 +74,7 @@ fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError
     writer.bucket("cluster", [])?;
     let changes_from =
         |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
-    let rows = changes_from(0).filter_map(|change| key_row(view, change).transpose());
+    let rows = changes_from(0).filter_map(|change| key_row(view, value, change).transpose());
     // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
     // adds a row without a key, as `etcdutl` does for a bump.
     let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
@@ -94,6 +100,7 @@ fn write_buckets(view: &KvView, out: &mut dyn Write) -> Result<Meta, BackupError
 /// etcd, deletions at the compact revision are kept, because a watch may start there.
 fn key_row(
     view: &KvView,
+    value: ReadValue,
     change: Result<ChangeRow, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = change?;
@@ -105,6 +112,7 @@ fn key_row(
     if end.is_some_and(|end| end <= compacted) {
         return Ok(None);
     }
+    let version = Version { value: Value::Inline(value(&version)?), ..version };
     Ok(Some((codec::change(at, false), codec::key_value(version.to_kv(rows, &key)?))))
 }
 
