@@ -338,6 +338,7 @@ fn open_rocksdb(
     // large value is looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
+    config.options.appended_keyspaces = vec!["values".to_owned()];
     config.options.compactions_wait_for_space = true;
     Ok(Arc::new(RocksState::open(&directory, &KvStateMachine::KEYSPACES, config)?))
 }

@@ -24,6 +24,9 @@ pub struct RocksOptions {
     /// The keyspaces whose scans must not slow down after many deletes. Their tombstones are
     /// flushed and compacted away soon, at the price of more writes. Unknown names are ignored.
     pub scanned_keyspaces: Vec<String>,
+    /// The keyspaces whose rows are large, appended in key order, and never overwritten. They are
+    /// rewritten less often, at the price of more disk space. Unknown names are ignored.
+    pub appended_keyspaces: Vec<String>,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
     /// space. Otherwise the first compaction after startup could fill a nearly full disk.
@@ -39,6 +42,7 @@ impl Default for RocksOptions {
             max_open_files: 512,
             bloom_filter_keyspaces: Vec::new(),
             scanned_keyspaces: Vec::new(),
+            appended_keyspaces: Vec::new(),
             compactions_wait_for_space: false,
         }
     }
@@ -50,6 +54,13 @@ const FILTER_BITS: f64 = 10.0;
 /// The memtables are flushed once scanned keyspaces have this many tombstones in them. A file is
 /// compacted if it has that many among twice as many adjacent rows.
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
+
+/// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0027-separate-values.md).
+///
+/// Appended files move to the last level unchanged. RocksDB would then rewrite them only to clear
+/// their sequence numbers; the first option delays that by a day. The second lets more tombstones
+/// collect in the upper levels, so that each rewrite of the last level frees more space.
+const APPENDED: &str = "bottommost_file_compaction_delay=86400;max_bytes_for_level_multiplier=3";
 
 /// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
 /// extra one, which must not stall commits.
@@ -186,6 +197,9 @@ impl Setup {
             );
         }
         options.set_disable_auto_compactions(!self.compactions_at_start());
+        if self.options.appended_keyspaces.iter().any(|appended| appended == name) {
+            return options.get_options_from_string(APPENDED).expect("the options are valid");
+        }
         options
     }
 }

@@ -399,6 +399,7 @@ fn small() -> RocksConfig {
     config.options.block_cache_bytes = 1024 * 1024;
     config.options.write_buffer_bytes = 64 * 1024;
     config.options.bloom_filter_keyspaces = vec!["two".to_owned()];
+    config.options.appended_keyspaces = vec!["two".to_owned()];
     config
 }
 
