@@ -28,7 +28,7 @@ enum Command {
     Put(LoadArgs),
     /// Read keys
     Get(GetArgs),
-    /// Start Balsa and etcd in turn, run the same loads of real clients on both, and show the ratios
+    /// Run the same loads of real clients on Balsa and etcd in turn, and show the ratios
     Compare(CompareArgs),
 }
 
@@ -110,7 +110,8 @@ struct CompareArgs {
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "12")]
     duration: Duration,
     /// The number of 8 KB pods; loads with other sizes store the same number of bytes
-    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(100..=500_000))]
+    #[arg(long, default_value_t = 20_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(100..=500_000))]
     pods: u64,
     /// The number of requests in each load of small requests
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1000..))]

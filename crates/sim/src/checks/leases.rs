@@ -72,7 +72,8 @@ impl Invariant for LeasePromises {
                     && at < sent
                 {
                     return Err(format!(
-                        "lease {lease} was renewed after {sent}, but entry {index} revoked it at {at}"
+                        "lease {lease} was renewed after {sent}, but entry {index} revoked it at \
+                         {at}"
                     ));
                 }
             }
