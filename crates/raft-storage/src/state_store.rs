@@ -127,8 +127,23 @@ pub trait StateStore: Send + Sync {
     /// If an I/O operation fails. The caller may retry, unless the error reports corruption.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
-    /// The estimated size of the state on disk or in memory, in bytes.
+    /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
+    /// not include [`StateStore::buffered_bytes`].
     fn size_bytes(&self) -> u64;
+
+    /// The size of the write buffers, in bytes. A flush adds at most this much to the files.
+    fn buffered_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Starts a flush in the background, unless the store is too busy for that. Does not wait.
+    ///
+    /// # Errors
+    ///
+    /// If an I/O operation fails. The error is fatal.
+    fn begin_flush(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
 
     /// An upper bound on the disk space that a new snapshot needs on top of the state and the
     /// previous snapshot, in bytes.

@@ -75,7 +75,7 @@ impl AutoDefragmentation {
 }
 
 /// Whether at least 10% of the state's files is garbage, so that rewriting them is worthwhile.
-fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
+pub fn has_garbage(state: &dyn StateStore, view: &KvView) -> bool {
     let size = state.size_bytes();
     state.bytes_in_use(&view.row_counts()).is_ok_and(|in_use| in_use < size / 10 * 9)
 }

@@ -1,13 +1,13 @@
 //! Checks the free disk space on a timer, and acts on it as [`crate::space`] describes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_statemachine::background::{Shortage, SpaceAlarm, SpaceUsage};
 use kv_statemachine::{AlarmRequest, Operation};
 use raft_replica::{NodeObserver, SnapshotOffer};
 
-use super::reclaim::{AutoDefragmentation, SnapshotRenewal};
+use super::reclaim::{AutoDefragmentation, SnapshotRenewal, has_garbage};
 use crate::client::Client;
 use crate::space::{Disk, DiskThread, SpaceReport, allow_all_compactions};
 
@@ -18,6 +18,12 @@ const INTERVAL_NEAR_LIMIT: Duration = Duration::from_millis(50);
 /// How long to wait for the alarm to be raised or cleared before the next check. The command may
 /// still succeed later.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum interval while a put waits for a flush, or for earlier writes.
+const INTERVAL_WHILE_WAITING: Duration = Duration::from_millis(10);
+/// For how long the write buffers may exceed a quarter of the state's files.
+const MAX_SIZE_AGE: Duration = Duration::from_secs(10);
+/// Write buffers count only beyond this size, in bytes. Even empty ones are not much smaller.
+const MIN_BUFFERED_BYTES: u64 = 32 << 10;
 
 /// Checks the free space of a node, and acts on the result.
 pub struct SpaceMonitor {
@@ -32,6 +38,8 @@ pub struct SpaceMonitor {
     snapshot_fits: bool,
     defragmentation: AutoDefragmentation,
     renewal: SnapshotRenewal,
+    /// When the size of the state's files was last close to the size of the state.
+    size_current_at: Instant,
 }
 
 impl SpaceMonitor {
@@ -50,6 +58,7 @@ impl SpaceMonitor {
             snapshot_fits: true,
             defragmentation: AutoDefragmentation::default(),
             renewal: SnapshotRenewal::default(),
+            size_current_at: Instant::now(),
         }
     }
 
@@ -75,15 +84,20 @@ impl SpaceMonitor {
 
     /// Updates the limiter, frees space if it is short, and raises or clears the alarm.
     async fn act(&mut self, disk: &SpaceReport) {
-        let inner = &self.client.inner;
+        let inner = Arc::clone(&self.client.inner);
+        let waiting = inner.space.take_waiting();
+        // In this order, a write that moves on meanwhile counts twice instead of never.
+        let unapplied = self.client.pools().proposals.usage().used;
+        let buffered = inner.store.buffered_bytes().saturating_sub(MIN_BUFFERED_BYTES);
         let space = SpaceUsage {
             free: disk.disk_space.map(|disk_space| disk_space.free_bytes),
             reserve: disk.reserve,
             temporary: disk.temporary,
             state: inner.store.size_bytes(),
-            rejected: inner.space.take_rejected(),
+            waiting,
             quota: inner.quota,
         };
+        self.flush_if_due(&space, buffered, disk).await;
         let offer = self.observer.take_snapshot_offer();
         if let Some(SnapshotOffer { fits }) = offer {
             self.snapshot_fits = fits;
@@ -94,7 +108,8 @@ impl SpaceMonitor {
         let needs_snapshot = self.alarm.needs_snapshot();
         let lacks_space_for_snapshot = needs_snapshot && !self.snapshot_fits;
         inner.space.set_lacks_space_for_snapshot(lacks_space_for_snapshot);
-        let quota_left = inner.quota.map_or(u64::MAX, |quota| quota.saturating_sub(space.state));
+        let expected = space.state + buffered + unapplied;
+        let quota_left = inner.quota.map_or(u64::MAX, |quota| quota.saturating_sub(expected));
         inner.space.finish_check(space.shortage(false).is_some(), quota_left, disk);
 
         let shortage = space.shortage(self.alarm.is_raised(&alarms));
@@ -107,7 +122,9 @@ impl SpaceMonitor {
         {
             self.renewal.begin_if_due(&self.client, disk.reserve, disk_space, is_space_short);
         }
-        if is_space_short {
+        // The members' sizes differ a little, so another one may have reached the quota first.
+        let is_near_quota = inner.quota.is_some_and(|quota| expected > quota / 10 * 9);
+        if is_space_short || (is_near_quota && has_garbage(&*inner.store, &inner.reader.view())) {
             self.defragmentation.begin_if_due(&self.client).await;
         }
         match request {
@@ -119,7 +136,28 @@ impl SpaceMonitor {
                 self.client.inner.runtime.spawn(change);
             }
             Some(request) => self.change_alarm(request).await,
+            None if waiting > quota_left => tokio::time::sleep(INTERVAL_WHILE_WAITING).await,
             None => {}
+        }
+    }
+
+    /// Starts a flush if a put of `waiting` bytes may exceed the quota: only a flush shows what the
+    /// write buffers take on disk. Also flushes if the size of the files is far out of date.
+    async fn flush_if_due(&mut self, space: &SpaceUsage, buffered: u64, disk: &SpaceReport) {
+        let SpaceUsage { state, waiting, quota, .. } = *space;
+        let left = quota.map_or(u64::MAX, |quota| quota.saturating_sub(state + waiting));
+        let decides_quota = (1..=buffered).contains(&left);
+        if buffered <= state / 4 || disk.is_nearly_short() {
+            self.size_current_at = Instant::now();
+        }
+        let is_outdated = self.size_current_at.elapsed() > MAX_SIZE_AGE;
+        if (decides_quota || is_outdated) && buffered <= disk.free_for_compactions() {
+            self.size_current_at = Instant::now();
+            let (store, runtime) =
+                (Arc::clone(&self.client.inner.store), &self.client.inner.runtime);
+            if let Ok(Err(error)) = runtime.spawn_blocking(move || store.begin_flush()).await {
+                tracing::error!(%error, "cannot flush the state");
+            }
         }
     }
 

@@ -436,6 +436,9 @@ impl Client {
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
         }
+        // This comes before the permits, since it may wait for a write of the space monitor.
+        let put_bytes = cost_bytes(operation) + rewritten_bytes;
+        self.inner.space.admit_put(put_bytes).await?;
         // A write must not fail because of this member's memory limit, so a response that exceeds
         // it gets all memory for responses.
         let memory = match response_bytes * self.copies {
@@ -447,6 +450,10 @@ impl Client {
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
         self.admit(operation, rewritten_bytes)?;
+        if put_bytes > 0 {
+            // The disk may have filled up while this write waited.
+            self.inner.space.check_put()?;
+        }
         Ok(AdmittedWrite { payload, in_flight, memory })
     }
 
@@ -485,7 +492,7 @@ impl Client {
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Checks a write against format versions, alarms and disk space.
+    /// Checks a write against format versions, alarms and the disk space for deletes.
     fn admit(&self, operation: &Operation, rewritten_bytes: u64) -> Result<(), Error> {
         self.check_format_version(operation)?;
         // The state machine checks the alarms too, but only after the write is in the log.
@@ -495,7 +502,6 @@ impl Client {
             let deleted = self.inner.reader.view().deletion_bytes(operation);
             self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
         }
-        self.inner.space.admit_put(cost_bytes(operation) + rewritten_bytes)?;
         Ok(())
     }
 }
@@ -543,7 +549,8 @@ impl Client {
     pub fn status(&self) -> NodeStatus {
         let status = self.inner.replica.status();
         let view = self.inner.reader.view();
-        let db_bytes = self.inner.store.size_bytes();
+        // A new state has no files yet, and etcdctl divides by this size.
+        let db_bytes = self.inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
         let in_use = self.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
         NodeStatus {

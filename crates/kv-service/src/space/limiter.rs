@@ -10,6 +10,9 @@ use super::disk::SpaceReport;
 /// The atomics below have this value if a number is unknown or not limited.
 const UNKNOWN: u64 = u64::MAX;
 
+/// A put waits for at most this many checks, which take at least five seconds.
+const MAX_CHECKS: u32 = 500;
+
 /// Checks each put against the result of the last space check, which the space monitor stores here.
 /// This costs two atomic operations.
 #[derive(Debug)]
@@ -19,8 +22,8 @@ pub struct SpaceLimiter {
     puttable: AtomicU64,
     /// How many more bytes may be deleted before the next check.
     deletable: AtomicU64,
-    /// The largest put that was rejected since the last check because `puttable` was too small.
-    rejected: AtomicU64,
+    /// The largest put since the last check for which `puttable` was too small.
+    waiting: AtomicU64,
     /// The free space on the disk at the last check, in bytes.
     free: AtomicU64,
     /// How many of these bytes storage compactions may use.
@@ -42,7 +45,7 @@ impl SpaceLimiter {
             rejects_puts: AtomicBool::new(false),
             puttable: AtomicU64::new(UNKNOWN),
             deletable: AtomicU64::new(UNKNOWN),
-            rejected: AtomicU64::new(0),
+            waiting: AtomicU64::new(0),
             free: AtomicU64::new(UNKNOWN),
             free_for_compactions: AtomicU64::new(UNKNOWN),
             lacks_space_for_snapshot: AtomicBool::new(false),
@@ -54,22 +57,34 @@ impl SpaceLimiter {
 
     /// Admits a put of this size. An operation that puts nothing has size 0.
     ///
+    /// Between two checks, puts count with their full size, although they may take much less on
+    /// disk. So a put that does not seem to fit waits until a check has decided.
+    ///
     /// # Errors
     ///
     /// [`KvError::NoSpace`].
-    pub fn admit_put(&self, bytes: u64) -> Result<(), KvError> {
+    pub async fn admit_put(&self, bytes: u64) -> Result<(), KvError> {
         if bytes == 0 {
             return Ok(());
         }
-        if self.rejects_puts.load(Ordering::Relaxed) {
-            return Err(KvError::NoSpace);
+        for _ in 0..MAX_CHECKS {
+            self.check_put()?;
+            if take(&self.puttable, bytes) {
+                return Ok(());
+            }
+            self.waiting.fetch_max(bytes, Ordering::Relaxed);
+            Box::pin(self.check_now()).await;
         }
-        if !take(&self.puttable, bytes) {
-            self.rejected.fetch_max(bytes, Ordering::Relaxed);
-            self.request.notify_one();
-            return Err(KvError::NoSpace);
-        }
-        Ok(())
+        Err(KvError::NoSpace)
+    }
+
+    /// Checks that puts are still accepted.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::NoSpace`].
+    pub fn check_put(&self) -> Result<(), KvError> {
+        if self.rejects_puts.load(Ordering::Relaxed) { Err(KvError::NoSpace) } else { Ok(()) }
     }
 
     /// Whether deletions must be measured and admitted. Usually there is enough space for any.
@@ -138,6 +153,7 @@ impl SpaceLimiter {
 
     /// Releases all callers of [`SpaceLimiter::check_now`]: there are no more checks.
     pub fn end_checks(&self) {
+        self.puttable.store(UNKNOWN, Ordering::Relaxed);
         self.finished.send_replace(u64::MAX);
     }
 
@@ -146,10 +162,9 @@ impl SpaceLimiter {
         self.request.notified().await;
     }
 
-    /// The size of the largest put that was rejected since the last call because too little was
-    /// left; 0 if none was.
-    pub fn take_rejected(&self) -> u64 {
-        self.rejected.swap(0, Ordering::Relaxed)
+    /// The size of the largest put that has waited for a check since the last call; 0 if none has.
+    pub fn take_waiting(&self) -> u64 {
+        self.waiting.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -189,22 +204,32 @@ mod tests {
         limiter.check_now().await;
     }
 
-    #[test]
-    fn admitted_puts_reduce_what_is_left() {
+    #[tokio::test]
+    async fn a_put_that_exceeds_what_is_left_waits_for_a_check() {
         let limiter = SpaceLimiter::new();
-        assert_eq!(limiter.admit_put(u64::MAX), Ok(()), "there is no limit yet");
+        assert_eq!(limiter.admit_put(u64::MAX).await, Ok(()), "there is no limit yet");
         limiter.finish_check(false, 100, &SpaceReport::default());
-        assert_eq!(limiter.admit_put(60), Ok(()));
-        assert_eq!(limiter.take_rejected(), 0);
-        assert_eq!(limiter.admit_put(60), Err(KvError::NoSpace));
-        assert_eq!((limiter.take_rejected(), limiter.take_rejected()), (60, 0));
-        assert_eq!(limiter.admit_put(40), Ok(()), "a smaller one fits");
+        assert_eq!(limiter.admit_put(60).await, Ok(()));
+        assert_eq!(limiter.take_waiting(), 0);
         let disk_space = Some(DiskSpace { free_bytes: 7, total_bytes: 9 });
-        assert!(!limiter.limits_deletions());
-        limiter.finish_check(true, 100, &SpaceReport { disk_space, ..SpaceReport::default() });
-        assert_eq!(limiter.admit_put(1), Err(KvError::NoSpace));
-        assert_eq!(limiter.admit_put(0), Ok(()), "it puts nothing");
-        assert_eq!(limiter.take_rejected(), 0);
+        let check = async |rejects_puts| {
+            limiter.check_requested().await;
+            limiter.begin_check();
+            assert_eq!(limiter.take_waiting(), 60);
+            let report = SpaceReport { disk_space, ..SpaceReport::default() };
+            limiter.finish_check(rejects_puts, 70, &report);
+        };
+        assert_eq!(tokio::join!(limiter.admit_put(60), check(false)).0, Ok(()));
+        assert_eq!(tokio::join!(limiter.admit_put(60), check(true)).0, Err(KvError::NoSpace));
+        assert_eq!(limiter.admit_put(0).await, Ok(()), "it puts nothing");
         assert_eq!(limiter.free_bytes(), Some(7));
+    }
+
+    #[tokio::test]
+    async fn a_put_does_not_wait_for_a_monitor_that_has_ended() {
+        let limiter = SpaceLimiter::new();
+        limiter.finish_check(false, 0, &SpaceReport::default());
+        let end = async { limiter.end_checks() };
+        assert_eq!(tokio::join!(limiter.admit_put(1), end).0, Ok(()));
     }
 }

@@ -28,7 +28,8 @@
 //! state has replaced, and the log is purged only up to that snapshot.
 //!
 //! The quota works the same way: the alarm is raised when a put would exceed the quota, and cleared
-//! when the state is down to 90% of it.
+//! when the state is down to 90% of it. Only the state's files count. If the write buffers could
+//! make the difference, the monitor flushes them first.
 //!
 //! A node that needs a snapshot gets no log entries until the snapshot is installed. So it clears
 //! its alarm, rejects only its own clients' puts, and frees space: it takes a new snapshot of its

@@ -137,9 +137,8 @@ pub struct SpaceUsage {
     pub temporary: u64,
     /// The size of the state.
     pub state: u64,
-    /// The size of the largest put that was rejected for exceeding the quota since the last run, or
-    /// 0.
-    pub rejected: u64,
+    /// The size of the largest put that waits for room within the quota, or 0.
+    pub waiting: u64,
     /// The maximum size of the state. With `None`, only the disk limits it.
     pub quota: Option<u64>,
 }
@@ -157,12 +156,12 @@ impl SpaceUsage {
     /// Returns why puts must be rejected, if they must. The check has hysteresis so that the alarm
     /// does not flap: clearing it takes more free space than not raising it.
     pub fn shortage(&self, is_raised: bool) -> Option<Shortage> {
-        let SpaceUsage { free, reserve, temporary, state, rejected, quota } = *self;
+        let SpaceUsage { free, reserve, temporary, state, waiting, quota } = *self;
         // If the free space is unknown, no alarm is raised.
         if free.is_some_and(|free| free < reserve + temporary) {
             return Some(Shortage::Disk);
         }
-        if quota.is_some_and(|quota| state.saturating_add(rejected) >= quota) {
+        if quota.is_some_and(|quota| state.saturating_add(waiting) >= quota) {
             return Some(Shortage::Quota);
         }
         if !is_raised {
@@ -324,7 +323,7 @@ mod tests {
         reserve: 100,
         temporary: 0,
         state: 0,
-        rejected: 0,
+        waiting: 0,
         quota: None,
     };
     /// Enough free space not to raise the alarm, but not enough to clear it.
@@ -357,10 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_put_must_fit_into_the_quota_with_the_state() {
-        let space = SpaceUsage { state: 500, rejected: 499, quota: Some(1000), ..ENOUGH };
+    fn a_waiting_put_must_fit_into_the_quota_with_the_state() {
+        let space = SpaceUsage { state: 500, waiting: 499, quota: Some(1000), ..ENOUGH };
         assert_eq!((space.shortage(false), space.shortage(true)), (None, None));
-        let space = SpaceUsage { rejected: 500, ..space };
+        let space = SpaceUsage { waiting: 500, ..space };
         assert_eq!(space.shortage(false), Some(Shortage::Quota));
         assert_eq!(space.shortage(true), Some(Shortage::Quota));
     }

@@ -13,6 +13,7 @@ use rocksdb::{
 use self_cell::self_cell;
 
 use super::directory::Directory;
+use super::memtable_bytes_of;
 use super::options::Setup;
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
@@ -121,7 +122,7 @@ impl Database {
     pub(super) fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         let families: Vec<_> =
             (0..self.names.len()).map(|at| self.family(Keyspace(at as u8))).collect();
-        let mut writes = WriteBatch::default();
+        let mut writes = WriteBatch::with_capacity_bytes(memtable_bytes_of(&batch) as usize);
         for mutation in batch {
             let (Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _)) = &mutation;
             let Some(Ok(family)) = families.get(usize::from(keyspace.0)) else {
@@ -190,11 +191,6 @@ impl Database {
     /// The number of failed flushes and compactions.
     pub(super) fn background_errors(&self) -> Result<u64, StorageError> {
         self.sum("rocksdb.background-errors")
-    }
-
-    /// The size of the SST files and the memtables, in bytes.
-    pub(super) fn size_bytes(&self) -> Result<u64, StorageError> {
-        Ok(self.sum("rocksdb.live-sst-files-size")? + self.memtable_bytes()?)
     }
 
     /// The size of the memtables, in bytes.

@@ -335,16 +335,33 @@ impl StateStore for RocksState {
 
     fn size_bytes(&self) -> u64 {
         // This cannot fail: every database has the properties that it reads.
-        self.database().size_bytes().unwrap_or(0)
+        self.database().sum("rocksdb.live-sst-files-size").unwrap_or(0)
+    }
+
+    fn buffered_bytes(&self) -> u64 {
+        self.database().memtable_bytes().unwrap_or(0)
+    }
+
+    fn begin_flush(&self) -> Result<(), StorageError> {
+        let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
+        // Capturing a pinned state would block commits, and it is about to be flushed anyway.
+        let is_pinned = writer.pin.strong_count() > 0;
+        if writer.failed || is_pinned || !self.database().can_flush_without_stall()? {
+            return Ok(());
+        }
+        self.database().flush(false).inspect_err(|_| writer.failed = true)
     }
 
     fn snapshot_bytes(&self) -> u64 {
         // A snapshot's files are hard links to the state's files.
-        self.database().memtable_bytes().unwrap_or(0)
+        self.buffered_bytes()
     }
 
     fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
-        self.database().bytes_in_use(row_counts)
+        // The estimate covers the memtables too, whose tombstones make rows in files obsolete.
+        let in_use = u128::from(self.database().bytes_in_use(row_counts)?);
+        let files = u128::from(self.size_bytes());
+        Ok((files * in_use / (files + u128::from(self.buffered_bytes())).max(1)) as u64)
     }
 
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {

@@ -69,6 +69,41 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
     }
 }
 
+/// Write buffers hold uncompressed rows, so they are larger than the files that they become.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_files_count_toward_the_quota() {
+    const SMALL_QUOTA: usize = 4 << 20;
+    let mut cluster =
+        TestCluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
+    cluster.wait_leader().await;
+    let mut connection = cluster.connection(0);
+    for number in 0..4 * SMALL_QUOTA / VALUE_BYTES {
+        let (key, value) = (format!("zeros/{number}").into(), vec![0; VALUE_BYTES].into());
+        let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, CALL_TIMEOUT);
+        put.await.unwrap_or_else(|status| panic!("put {number}: {status}"));
+    }
+    assert!(cluster.metric(0, STATE_SIZE_METRIC).await < SMALL_QUOTA as f64 / 4.0);
+    assert_eq!(fill(&mut connection).await, NO_SPACE);
+    let size = cluster.metric(0, STATE_SIZE_METRIC).await as usize;
+    assert!(size.abs_diff(SMALL_QUOTA) <= 2 * VALUE_BYTES, "the state has {size} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_puts_do_not_overshoot_the_quota() {
+    const SMALL_QUOTA: u64 = 2 << 20;
+    let mut cluster =
+        TestCluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
+    cluster.wait_leader().await;
+    let mut puts = tokio::task::JoinSet::new();
+    for number in 0..64 {
+        let (mut connection, mut random) = (cluster.connection(0), Random::new(SEED + number));
+        let key = format!("fill/{number}");
+        puts.spawn(async move { put_value(&mut connection, key, VALUE_BYTES, &mut random).await });
+    }
+    let accepted = puts.join_all().await.iter().filter(|put| put.is_ok()).count();
+    assert!((4..=16).contains(&accepted), "{accepted} puts were accepted; the quota holds 8");
+}
+
 /// The status shows how much space a defragmentation will free.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_shows_how_much_space_is_in_use() {
@@ -83,6 +118,8 @@ async fn the_status_shows_how_much_space_is_in_use() {
             .await
             .expect("put within the quota");
     }
+    // This flushes the write buffers, which the sizes do not include.
+    connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
     let full = connection.status(CALL_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
     delete_and_compact(&mut connection).await;
