@@ -91,7 +91,8 @@ impl Options {
         let files = || {
             let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
             let limit = limit.and_then(|limit| usize::try_from(limit).ok());
-            limit.map_or(usize::MAX, |limit| limit - FILES_OF_NODE.min(limit / 2))
+            // An HTTP/1 connection takes two descriptors.
+            limit.map_or(usize::MAX, |limit| (limit - FILES_OF_NODE.min(limit / 2)) / 2)
         };
         let buffers =
             usize::try_from(memory.connection_bytes() / CONNECTION_BYTES).unwrap_or(usize::MAX);

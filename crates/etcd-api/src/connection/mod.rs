@@ -9,9 +9,12 @@ mod socket;
 mod stream;
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -26,8 +29,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kv_service::server::Pools;
 use raft_net::listener::{Connection, has_data, remote_address, socket_of};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tower_service::Service as _;
@@ -48,6 +53,9 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 /// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in
 /// bytes.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
+
+/// How long pipelined requests are still served after the client has closed its side.
+const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
 /// Handles the connections of one socket.
 #[derive(Clone)]
@@ -80,10 +88,14 @@ impl ConnectionHandler {
         let Ok(Some((socket, endpoint, is_http2))) = started else { return };
         let credit = socket.credit();
         let (alive, closed) = oneshot::channel();
+        let duplicate = if is_http2 { None } else { duplicate(socket.get_ref()) };
         let stream = ClientStream::new(socket, self.options.keepalive_min_time).signal_end(alive);
         let ended = match is_http2 {
             true => http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from),
-            false => Box::pin(self.serve_http1(stream, endpoint)).await.map_err(BoxError::from),
+            false => tokio::select! {
+                ended = Box::pin(self.serve_http1(stream, endpoint)) => ended.map_err(BoxError::from),
+                () = until_hung_up(duplicate) => Ok(()),
+            },
         };
         if let Err(error) = ended {
             self.metrics.count_broken_connection();
@@ -122,9 +134,15 @@ impl ConnectionHandler {
         stream: ClientStream<Socket<Connection>>,
         endpoint: Endpoint,
     ) -> hyper::Result<()> {
+        let has_served = AtomicBool::new(false);
         let service = service_fn(move |request: Request<Incoming>| {
-            let endpoint = endpoint.clone();
+            let (endpoint, has_served) =
+                (endpoint.clone(), has_served.swap(true, Ordering::Relaxed));
             async move {
+                if has_served {
+                    // Otherwise hyper would serve many pipelined requests in one turn.
+                    tokio::task::yield_now().await;
+                }
                 let Some(call) = Call::begin(&endpoint.connection, request.headers()) else {
                     return Ok::<_, Infallible>(rejection(&request));
                 };
@@ -205,6 +223,33 @@ impl http_body::Body for Http1Body {
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
     }
+}
+
+/// A second descriptor of the socket, whose readiness is tracked separately.
+fn duplicate(connection: &Connection) -> Option<TcpStream> {
+    let descriptor = match socket_of(connection) {
+        Either::Left(stream) => stream.as_fd(),
+        Either::Right(stream) => stream.as_fd(),
+    };
+    // It is only polled, so the type does not matter for a Unix socket.
+    TcpStream::from_std(descriptor.try_clone_to_owned().ok()?.into()).ok()
+}
+
+/// Returns soon after the client has closed the connection. hyper notices that only by reading, and
+/// does not read while a pipelined request waits. An abandoned call that waits for a lock would
+/// therefore keep its connection forever.
+async fn until_hung_up(socket: Option<TcpStream>) {
+    while let Some(socket) = &socket
+        && let Ok(ready) = socket.ready(Interest::READABLE).await
+    {
+        if ready.is_read_closed() {
+            return sleep(HANG_UP_GRACE).await;
+        }
+        // Clear the readiness, to wait for the next event.
+        let _ =
+            socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+    }
+    pending().await
 }
 
 fn enable_keepalive(connection: &Connection) -> io::Result<()> {

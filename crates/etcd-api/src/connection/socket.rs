@@ -40,6 +40,10 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         Socket { inner, connection, unread: Bytes::new(), credit, stall: Stall::default() }
     }
 
+    pub fn get_ref(&self) -> &S {
+        &self.inner
+    }
+
     /// The credit for reading, which starts out unlimited.
     pub fn credit(&self) -> ReadCredit {
         Arc::clone(&self.credit)

@@ -87,6 +87,25 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
 }
 
+/// A watch never ends, so the server never reads the second request, or the end of the connection.
+#[tokio::test]
+async fn a_closed_connection_ends_although_a_pipelined_request_waits() {
+    let served = TestServer::with(Options { connections: Some(1), ..Options::default() }).await;
+    let body = r#"{"create_request":{"key":"YQ=="}}"#;
+    let length = body.len();
+    let watch =
+        format!("POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}");
+    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+    stream.write_all(watch.repeat(2).as_bytes()).await.expect("write to socket");
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await.expect("read response");
+    assert_eq!(&status, b"HTTP/1.1 200");
+    drop(stream);
+    let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let (head, _) = send_http(served.address, page).await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+}
+
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
     let served = TestServer::without_leader().await;
