@@ -88,21 +88,27 @@ impl Options {
 
     /// The maximum number of client connections.
     pub(super) fn max_connections(&self, memory: MemoryLimit) -> usize {
-        let files = || {
-            let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-            let limit = limit.and_then(|limit| usize::try_from(limit).ok());
-            // An HTTP/1 connection takes two descriptors.
-            limit.map_or(usize::MAX, |limit| (limit - FILES_OF_NODE.min(limit / 2)) / 2)
-        };
+        let limit = open_files_limit();
+        let files = limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets();
         let buffers =
             usize::try_from(memory.connection_bytes() / CONNECTION_BYTES).unwrap_or(usize::MAX);
-        self.connections.unwrap_or_else(|| files().min(buffers))
+        self.connections.unwrap_or(files.min(buffers))
     }
 
     /// The maximum size of a message, in bytes.
     pub fn message_bytes(&self) -> usize {
         self.request_bytes.saturating_add(Options::MESSAGE_OVERHEAD)
     }
+}
+
+fn open_files_limit() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+}
+
+/// How many HTTP/1 connections may have a second file descriptor.
+pub(super) fn max_duplicated_sockets() -> usize {
+    open_files_limit() / 8
 }
 
 impl Default for Options {

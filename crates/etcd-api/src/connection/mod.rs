@@ -11,7 +11,7 @@ mod stream;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +42,7 @@ use crate::auth::Remote;
 use crate::call::Call;
 use crate::clients::ClientConnection;
 use crate::metrics::Metrics;
-use crate::options::Options;
+use crate::options::{Options, max_duplicated_sockets};
 use crate::{go_grpc, pages, status};
 use socket::Socket;
 use stream::ClientStream;
@@ -225,14 +225,18 @@ impl http_body::Body for Http1Body {
     }
 }
 
-/// A second descriptor of the socket, whose readiness is tracked separately.
+/// A second descriptor of the socket, whose readiness is tracked separately. Returns `None` if
+/// descriptors are scarce.
 fn duplicate(connection: &Connection) -> Option<TcpStream> {
     let descriptor = match socket_of(connection) {
         Either::Left(stream) => stream.as_fd(),
         Either::Right(stream) => stream.as_fd(),
     };
+    // A new descriptor gets the lowest free number, so this bounds how many duplicates exist.
+    let is_allowed = |new: &OwnedFd| (new.as_raw_fd() as usize) < max_duplicated_sockets();
+    let duplicate = descriptor.try_clone_to_owned().ok().filter(is_allowed)?;
     // It is only polled, so the type does not matter for a Unix socket.
-    TcpStream::from_std(descriptor.try_clone_to_owned().ok()?.into()).ok()
+    TcpStream::from_std(duplicate.into()).ok()
 }
 
 /// Returns soon after the client has closed the connection. hyper notices that only by reading, and

@@ -561,7 +561,7 @@ impl Client {
             applied: status.applied,
             revision: view.revision(),
             db_bytes,
-            db_bytes_in_use: in_use.min(db_bytes),
+            db_bytes_in_use: in_use.clamp(1, db_bytes),
             lacks_space_for_snapshot: self.inner.space.lacks_space_for_snapshot(),
             keys: view.key_count(),
             quota_bytes: self.inner.quota,

@@ -20,6 +20,8 @@ pub struct SpaceLimiter {
     rejects_puts: AtomicBool,
     /// How many more bytes may be put before the next check.
     puttable: AtomicU64,
+    /// How many bytes were admitted since the last check began, which may not have seen them.
+    admitted: AtomicU64,
     /// How many more bytes may be deleted before the next check.
     deletable: AtomicU64,
     /// The largest put since the last check for which `puttable` was too small.
@@ -44,6 +46,7 @@ impl SpaceLimiter {
         SpaceLimiter {
             rejects_puts: AtomicBool::new(false),
             puttable: AtomicU64::new(UNKNOWN),
+            admitted: AtomicU64::new(0),
             deletable: AtomicU64::new(UNKNOWN),
             waiting: AtomicU64::new(0),
             free: AtomicU64::new(UNKNOWN),
@@ -70,6 +73,7 @@ impl SpaceLimiter {
         for _ in 0..MAX_CHECKS {
             self.check_put()?;
             if take(&self.puttable, bytes) {
+                self.admitted.fetch_add(bytes, Ordering::Relaxed);
                 return Ok(());
             }
             self.waiting.fetch_max(bytes, Ordering::Relaxed);
@@ -136,6 +140,7 @@ impl SpaceLimiter {
 
     /// Marks the beginning of a check.
     pub fn begin_check(&self) {
+        self.admitted.store(0, Ordering::Relaxed);
         self.begun.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -145,7 +150,8 @@ impl SpaceLimiter {
         let free = disk.disk_space.map_or(UNKNOWN, |disk_space| disk_space.free_bytes);
         self.free.store(free, Ordering::Relaxed);
         self.free_for_compactions.store(disk.free_for_compactions(), Ordering::Relaxed);
-        self.puttable.store(puttable, Ordering::Relaxed);
+        let unseen = if puttable == UNKNOWN { 0 } else { self.admitted.load(Ordering::Relaxed) };
+        self.puttable.store(puttable.saturating_sub(unseen), Ordering::Relaxed);
         self.deletable.store(disk.free_for_deletions().unwrap_or(UNKNOWN), Ordering::Relaxed);
         self.rejects_puts.store(rejects_puts, Ordering::Relaxed);
         self.finished.send_replace(self.begun.load(Ordering::Relaxed));
@@ -208,6 +214,7 @@ mod tests {
     async fn a_put_that_exceeds_what_is_left_waits_for_a_check() {
         let limiter = SpaceLimiter::new();
         assert_eq!(limiter.admit_put(u64::MAX).await, Ok(()), "there is no limit yet");
+        limiter.begin_check();
         limiter.finish_check(false, 100, &SpaceReport::default());
         assert_eq!(limiter.admit_put(60).await, Ok(()));
         assert_eq!(limiter.take_waiting(), 0);
@@ -223,6 +230,15 @@ mod tests {
         assert_eq!(tokio::join!(limiter.admit_put(60), check(true)).0, Err(KvError::NoSpace));
         assert_eq!(limiter.admit_put(0).await, Ok(()), "it puts nothing");
         assert_eq!(limiter.free_bytes(), Some(7));
+    }
+
+    #[tokio::test]
+    async fn a_put_during_a_check_counts_toward_its_result() {
+        let limiter = SpaceLimiter::new();
+        limiter.begin_check();
+        assert_eq!(limiter.admit_put(60).await, Ok(()));
+        limiter.finish_check(false, 100, &SpaceReport::default());
+        assert_eq!(limiter.puttable.load(Ordering::Relaxed), 40);
     }
 
     #[tokio::test]

@@ -70,6 +70,9 @@ async fn send_expensive_requests(small_keys: usize) {
 
     for node in [leader, cluster.others(leader)[0]] {
         let mut connection = cluster.connection(node);
+        // A member measures a request against its local state, so it must have caught up.
+        let read = RangeRequest { key: key(0), ..RangeRequest::default() };
+        connection.range(read, STEP_TIMEOUT).await.expect("linearizable read");
         for (name, txn, expected) in transactions() {
             let began = Instant::now();
             let response = connection.txn(txn, STEP_TIMEOUT).await;

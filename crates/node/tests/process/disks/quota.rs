@@ -101,6 +101,7 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
         puts.spawn(async move { put_value(&mut connection, key, VALUE_BYTES, &mut random).await });
     }
     let accepted = puts.join_all().await.iter().filter(|put| put.is_ok()).count();
+    // A check may miss a put that is just being admitted.
     assert!((4..=16).contains(&accepted), "{accepted} puts were accepted; the quota holds 8");
 }
 
