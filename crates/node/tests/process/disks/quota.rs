@@ -94,6 +94,8 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
     let mut cluster =
         TestCluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
     cluster.wait_leader().await;
+    // This waits for a space check. Nothing is limited before the first one.
+    cluster.connection(0).defragment(RECLAIM_TIMEOUT).await.expect("defragment");
     let mut puts = tokio::task::JoinSet::new();
     for number in 0..64 {
         let (mut connection, mut random) = (cluster.connection(0), Random::new(SEED + number));
@@ -101,6 +103,7 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
         puts.spawn(async move { put_value(&mut connection, key, VALUE_BYTES, &mut random).await });
     }
     let accepted = puts.join_all().await.iter().filter(|put| put.is_ok()).count();
+    println!("{accepted} puts were accepted");
     // A check may miss a put that is just being admitted.
     assert!((4..=16).contains(&accepted), "{accepted} puts were accepted; the quota holds 8");
 }
