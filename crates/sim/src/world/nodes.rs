@@ -303,7 +303,10 @@ impl World {
     /// Schedules the restart of a crashed process after its downtime.
     fn boot_later(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.get(&id) {
-            let at = Time(self.now.0 + node.down_us);
+            // A supervisor backs off from a process that keeps crashing. Each crash costs its peers
+            // a run of the fetch worker, for which a slow simulated disk may take 100 ms.
+            let backoff_us = if node.full_until == Time::NEVER { RESTART_US } else { 0 };
+            let at = Time(self.now.0 + node.down_us.max(backoff_us));
             self.queue.push(at, WorldEvent::Boot { node: id });
         }
     }
