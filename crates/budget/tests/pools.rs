@@ -105,7 +105,7 @@ fn the_reserve_has_a_quota_for_every_account() {
     let (greedy, quiet) = (pool.account(), pool.account());
     let _all: Vec<_> = [100, 10, 10].map(|amount| Request::new(&greedy, amount)).into();
     assert_eq!((greedy.held(), pool.usage().waiting), (110, 1));
-    let first = quiet.try_acquire(10).expect("it is within the quota");
+    let first = quiet.try_acquire(10).expect("acquire 10 from the reserve");
     let mut second = Request::new(&quiet, 10);
     assert!(!second.is_served());
     drop(first);
