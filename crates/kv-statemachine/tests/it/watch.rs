@@ -257,7 +257,6 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
     assert_eq!(returned, (1..=WATCHERS).map(|id| (id, KEYS)).collect());
 }
 
-/// A client that stops reading uses bounded memory, and receives all events when it resumes.
 /// Puts keys under `big/`, and deletes them in one revision.
 fn fill_and_delete(node: &mut Node, keys: usize) {
     node.run_all((0..keys).map(|key| Operation::Put(PutRequest::of(format!("big/{key}"), "v"))));
@@ -284,16 +283,18 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
     assert!(rows < 3 * KEYS as u64, "{rows} rows were read");
 }
 
-/// Comparing each change with each range would take 400 million steps.
+/// Comparing each change with each range would take 180 million steps.
 #[test]
 fn the_cost_of_a_change_does_not_grow_with_the_watchers_of_other_ranges() {
     let time_with = |watchers: i64| {
         let mut node = Node::new();
         let mut stream = stream(&node);
         for id in 1..=watchers {
-            stream.add(id, KeyRange::prefix(format!("a/{id}/")).into()).unwrap();
+            // Neither a key nor a prefix, which a lookup by name would find.
+            let range = KeyRange::between(format!("a/{id}/b"), format!("a/{id}/x"));
+            stream.add(id, range.into()).unwrap();
         }
-        fill_and_delete(&mut node, 20_000);
+        fill_and_delete(&mut node, 9000);
         let began = std::time::Instant::now();
         assert_eq!(updates(&node, &mut stream), []);
         began.elapsed()
@@ -325,6 +326,7 @@ fn many_watchers_catch_up_while_others_write() {
     assert_eq!(node.machine.reader().watch_hub().counts().behind, 0);
 }
 
+/// A client that stops reading uses bounded memory, and receives all events when it resumes.
 #[test]
 fn a_slow_watcher_falls_behind_and_catches_up() {
     let mut node = Node::new();

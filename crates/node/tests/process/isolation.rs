@@ -77,11 +77,20 @@ impl RawClient {
 #[tokio::test(flavor = "multi_thread")]
 async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
     let cluster = TestCluster::start(1, &[MEMORY_LIMIT]).await;
-    let write = async |number| {
-        cluster.connection(0).put(put(format!("{number}"), 1_000_000), STEP_TIMEOUT).await
-    };
-    for result in join_all((0..100).map(write)).await {
-        result.expect("put");
+    let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
+    let mut calls = Vec::new();
+    for _ in 0..100 {
+        let (response, mut body, _) = RawClient::connect(&cluster).await.begin("Put {}").await;
+        body.send_data(message.slice(..999_000), false).expect("send most of the request");
+        calls.push((response, body));
+    }
+    // No call can end before all have begun.
+    for (_, body) in &mut calls {
+        let _ = body.send_data(message.slice(999_000..), true);
+    }
+    for response in join_all(calls.iter_mut().map(|(response, _)| response)).await {
+        let status = Status::from_header_map(response.expect("put").headers());
+        assert!(status.is_none(), "{status:?}");
     }
     assert_eq!(cluster.metric(0, "balsa_requests_refused_total").await, 0.0);
 }
@@ -134,6 +143,23 @@ async fn unread_responses_are_counted_and_make_way_for_other_clients() {
     cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
 }
 
+/// Pages need no login.
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_pages_do_not_exceed_the_memory_limit() {
+    let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
+    let (mut client, mut unread) = (RawClient::with_window(&cluster, 0).await.0, Vec::new());
+    for _ in 0..2000 {
+        let request = http::Request::get("http://a/metrics").body(()).expect("build request");
+        client = client.ready().await.expect("connection is open");
+        unread.push(client.send_request(request, true).expect("send request").0);
+    }
+    // Only a member that renders all pages ends this wait early.
+    let mut responses = Box::pin(join_all(&mut unread));
+    let _ = tokio::time::timeout(Duration::from_secs(5), &mut responses).await;
+    connection.put(put("a".to_owned(), 1), STEP_TIMEOUT).await.expect("put");
+    assert!(anonymous_memory(cluster.pids()[0]) < 256 << 20);
+}
+
 /// The responses are too small to be worth resetting their streams.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
@@ -164,7 +190,7 @@ async fn unfinished_requests_do_not_block_other_clients() {
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_500_000).encode_to_vec()));
     for _ in 0..22 {
         let (response, mut body, _) = client.begin("Put {}").await;
-        body.send_data(message.slice(..1_400_000), false).expect("send a part");
+        body.send_data(message.slice(..1_499_000), false).expect("send a part");
         unfinished.push((response, body));
     }
     for _ in 0..20 {
