@@ -50,8 +50,6 @@
 //!   mvcc/         versioned keys on an ordered store
 //!   types/        requests, responses, errors, limits, validation
 //! ```
-//!
-//! The `testing` feature adds a reference model of the store and a random request generator.
 
 pub mod background;
 pub mod backup;
@@ -63,8 +61,6 @@ mod mvcc;
 mod planted;
 mod read;
 mod state;
-#[cfg(feature = "testing")]
-pub mod testing;
 mod types;
 pub mod watch;
 

@@ -363,7 +363,7 @@ mod tests {
     use super::*;
     use crate::mvcc::overlay::{Overlay, RowCache};
     use crate::mvcc::rows::KEYSPACE_NAMES;
-    use crate::testing::random::Rng;
+    use kv_model::random::Rng;
 
     fn empty() -> Overlay {
         let store = MemoryState::open(&MemoryDisk::new(), &KEYSPACE_NAMES);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_storage::{Keyspace, Order, StateView, StorageError};
 
-use crate::types::limits::READ_ROW_OVERHEAD;
+use crate::types::limits::{MAX_INLINE_BYTES, READ_ROW_OVERHEAD};
 use crate::types::response::KeyValue;
 
 // The store's keyspaces.
@@ -18,10 +18,6 @@ pub(crate) const KEYSPACE_COUNT: usize = 7;
 /// The names of the keyspaces, indexed by number.
 pub(crate) const KEYSPACE_NAMES: [&str; KEYSPACE_COUNT] =
     ["meta", "latest", "changes", "ended", "marks", "leases", "values"];
-
-/// A longer value is stored in `values`, in bytes. Up to this size, copying a value when its
-/// version ends is cheaper than a separate row, and reading it takes no second lookup.
-pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
 /// Identifies a change by revision and sub-revision. Ordered chronologically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -78,3 +78,7 @@ pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 /// A delete whose keys are estimated to take less than this many bytes is proposed without being
 /// measured. This is far below the limit for a delete because data on disk is compressed.
 pub(crate) const UNMEASURED_BYTES: u64 = 16 << 20;
+
+/// A longer value is stored apart from its key, in bytes. Up to this size, copying a value when its
+/// version ends is cheaper than a separate row, and reading it takes no second lookup.
+pub const MAX_INLINE_BYTES: usize = 256;

@@ -177,8 +177,9 @@ fn rotate<V>(root: &mut Box<Node<V>>, side: usize) {
 mod tests {
     use std::collections::BTreeMap;
 
+    use kv_model::random::{self, Rng};
+
     use super::*;
-    use crate::testing::random::{self, Rng};
 
     #[test]
     fn it_finds_what_a_linear_search_finds() {
@@ -186,7 +187,9 @@ mod tests {
             let mut rng = Rng::new(seed);
             let (mut tree, mut all) = (IntervalTree::default(), BTreeMap::new());
             for number in 0..300 {
+                // In a unit test, the model's types come from another build of this crate.
                 let range = random::key_range(&mut rng);
+                let range = KeyRange::between(range.key, range.range_end);
                 tree.insert(&range, number, number);
                 all.insert(number, range);
                 if let Some((number, range)) = all.remove_entry(&rng.below(number + 1)) {

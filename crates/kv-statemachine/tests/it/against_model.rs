@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
-use kv_statemachine::testing::model::{Change, Model};
 use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvError, Operation, PutRequest, ReadError, Reply, RequestOp,
     TxnRequest, check_txn, codec,

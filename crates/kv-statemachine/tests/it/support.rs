@@ -16,7 +16,7 @@ use raft_storage::{
     StateStore, StateView, StorageError,
 };
 
-pub use kv_statemachine::testing::random::{self, Rng};
+pub use kv_model::random::{self, Rng};
 
 /// The membership that every replica starts with.
 pub fn membership() -> Membership {

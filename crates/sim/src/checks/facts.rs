@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_statemachine::testing::model::{Model, Users};
+use kv_model::{Model, Users};
 use kv_statemachine::watch::{Event, WatchRequest};
 use kv_statemachine::{KvError, Response, StateHash, codec};
 use raft_core::testing::Committed;

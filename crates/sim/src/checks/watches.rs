@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use kv_model::{Change, Model};
 use kv_statemachine::KeyValue;
-use kv_statemachine::testing::model::{Change, Model};
 use kv_statemachine::watch::{Event, EventKind, WatchRequest};
 
 use super::{Fact, Invariant, KnownState};

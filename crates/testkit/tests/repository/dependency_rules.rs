@@ -102,6 +102,18 @@ const RULES: &[Rule] = &[
         ours: &["balsa-budget", "balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
         others: WITHOUT_SYSTEM_ACCESS,
     },
+    Rule {
+        package: "balsa-kv-model",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-budget",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_SYSTEM_ACCESS,
+    },
     // The driver and the replica know the trait of the state machine, not the key-value store.
     Rule {
         package: "balsa-raft-driver",
@@ -230,6 +242,7 @@ const RULES: &[Rule] = &[
         features: &["--all-features"],
         ours: &[
             "balsa-budget",
+            "balsa-kv-model",
             "balsa-kv-statemachine",
             "balsa-proto",
             "balsa-raft-core",

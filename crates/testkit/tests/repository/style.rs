@@ -23,6 +23,7 @@ const BANS: &[Ban] = &[
             "crates/raft-core/src/",
             "crates/raft-driver/src/",
             "crates/kv-statemachine/src/",
+            "crates/kv-model/src/",
             "crates/sim/src/",
         ],
         but: &[],

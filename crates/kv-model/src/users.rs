@@ -1,13 +1,12 @@
-//! The model's users and roles. They share no logic with [`crate::auth`].
+//! The model's users and roles. They share no logic with [`kv_statemachine::auth`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kv_statemachine::auth::{Access, AuthChange, AuthError, Caller, Permission, ROOT};
+use kv_statemachine::{KeyRange, Operation, RequestOp, TxnRequest};
 
 use super::{Model, is_inside};
-use crate::types::auth::{AuthChange, AuthError, Caller, ROOT};
-use crate::types::permissions::{Access, Permission};
-use crate::types::request::{KeyRange, Operation, RequestOp, TxnRequest};
 
 /// Users, roles and permissions, as plain lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

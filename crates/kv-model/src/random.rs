@@ -1,17 +1,15 @@
 //! Random requests over a small set of keys, so that they interact.
 
 use bytes::Bytes;
-use raft_core::{Index, NodeId, Term};
-
-use crate::mvcc::rows::MAX_INLINE_BYTES;
-use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
-use crate::types::auth::{AuthChange, Caller, ROOT};
-use crate::types::permissions::{Access, Permission};
-use crate::types::request::{
-    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
-    KeyRange, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp,
-    SortOrder, SortTarget, TxnRequest,
+use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use kv_statemachine::limits::MAX_INLINE_BYTES;
+use kv_statemachine::{
+    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
+    CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseTimeEvent,
+    LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
+    TxnRequest,
 };
+use raft_core::{Index, NodeId, Term};
 
 /// SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
 pub struct Rng(u64);

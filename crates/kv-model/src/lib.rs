@@ -1,30 +1,27 @@
 //! A naive reference model of the store. Its responses match the real store's in every field.
 //!
 //! The model keeps a list of all changes, from which it can read the state at any revision. Tests
-//! apply random commands to both the model and [`KvStateMachine`](crate::KvStateMachine)
-//! (`tests/it/against_model.rs`). The simulator checks client responses against it.
+//! apply [`random`] commands to both the model and
+//! [`KvStateMachine`](kv_statemachine::KvStateMachine). The simulator checks client responses
+//! against it. As a separate crate, it can use none of the store's internals.
 
+pub mod random;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use kv_statemachine::auth::{AuthError, Caller};
+use kv_statemachine::{
+    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactResponse, Compare,
+    CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
+    GrantLeaseResponse, KeyRange, KeyValue, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp,
+    SortOrder, SortTarget, TxnRequest, TxnResponse, check_delete_range, check_grant, check_put,
+    check_txn,
+};
 use raft_core::{Index, Membership, NodeId, Position};
-
-use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
-use crate::types::auth::{AuthError, Caller};
-use crate::types::check::{check_delete_range, check_grant, check_put, check_txn};
-use crate::types::error::KvError;
-use crate::types::request::{
-    Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange,
-    LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder,
-    SortTarget, TxnRequest,
-};
-use crate::types::response::{
-    CompactResponse, DeleteRangeResponse, GrantLeaseResponse, KeyValue, PutResponse, RangeResponse,
-    Response, ResponseOp, TxnResponse,
-};
 
 pub use users::Users;
 
