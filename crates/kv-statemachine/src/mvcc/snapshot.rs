@@ -212,11 +212,18 @@ impl<'a> KeysAt<'a> {
                 (_, None) | (Some(Err(_)), _) => Ordering::Less,
                 (None, _) | (_, Some(Err(_))) => Ordering::Greater,
             };
+            if order.is_ge() && self.marked.next_if(|mark| matches!(mark, Ok((_, None)))).is_some()
+            {
+                continue;
+            }
             // A marked key has changed since, so its latest version is too new.
             let latest = if order.is_le() { self.latest.next() } else { None };
             let marked = if order.is_ge() { self.marked.next() } else { None };
             let (key, change) = match (marked, latest) {
-                (Some(marked), _) => marked?,
+                (Some(marked), _) => match marked? {
+                    (key, Some(change)) => (key, change),
+                    (_, None) => unreachable!("skipped marks were dropped above"),
+                },
                 (None, Some(row)) => {
                     let (key, version) = read_latest(row)?;
                     if version.written.main <= self.revision {
@@ -246,6 +253,9 @@ impl Iterator for KeysAt<'_> {
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// The keys of a range that have a mark after a revision, each with the first such mark.
+///
+/// The marks that it skips are returned too, as `None`. Otherwise looking one item ahead could read
+/// all older marks of the range, however short the page is.
 struct MarkedKeys<'a> {
     view: &'a dyn StateView,
     end: Option<Vec<u8>>,
@@ -253,31 +263,31 @@ struct MarkedKeys<'a> {
     rows: Scan<'a>,
     /// The last key that was returned.
     returned: Option<Bytes>,
+    /// How many marks have been skipped since then, or since the last seek.
+    steps: usize,
 }
 
 impl<'a> MarkedKeys<'a> {
     fn new(view: &'a dyn StateView, start: &[u8], end: Option<&[u8]>, revision: i64) -> Self {
         let end = end.map(escape);
         let rows = view.scan(MARKS, &escape(start), end.as_deref(), Order::Ascending);
-        MarkedKeys { view, end, revision, rows, returned: None }
+        MarkedKeys { view, end, revision, rows, returned: None, steps: 0 }
     }
 
-    fn advance(&mut self) -> Result<Option<(Bytes, Change)>, StorageError> {
-        let mut steps = 0;
-        while let Some(row) = self.rows.next() {
-            let (key, at) = decode_mark_key(&row?.0)?;
-            let was_returned = self.returned.as_ref() == Some(&key);
-            if !was_returned && at.main > self.revision {
-                self.returned = Some(key.clone());
-                return Ok(Some((key, at)));
-            }
-            steps += 1;
-            if steps == STEPS_BEFORE_SEEK {
-                steps = 0;
-                self.seek(&key, if was_returned { i64::MAX } else { self.revision });
-            }
+    fn advance(&mut self) -> Result<Option<(Bytes, Option<Change>)>, StorageError> {
+        let Some(row) = self.rows.next() else { return Ok(None) };
+        let (key, at) = decode_mark_key(&row?.0)?;
+        let was_returned = self.returned.as_ref() == Some(&key);
+        if !was_returned && at.main > self.revision {
+            (self.returned, self.steps) = (Some(key.clone()), 0);
+            return Ok(Some((key, Some(at))));
         }
-        Ok(None)
+        self.steps += 1;
+        if self.steps == STEPS_BEFORE_SEEK {
+            self.steps = 0;
+            self.seek(&key, if was_returned { i64::MAX } else { self.revision });
+        }
+        Ok(Some((key, None)))
     }
 
     /// Seeks to the first mark of a key after a revision, or to the next key.
@@ -293,7 +303,7 @@ impl<'a> MarkedKeys<'a> {
 }
 
 impl Iterator for MarkedKeys<'_> {
-    type Item = Result<(Bytes, Change), StorageError>;
+    type Item = Result<(Bytes, Option<Change>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()
