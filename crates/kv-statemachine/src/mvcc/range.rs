@@ -52,12 +52,12 @@ pub(crate) fn range(
         Ok(())
     })?;
     keep_first(&mut kept, memory);
-    // Values are read last, and only those of the response.
-    let mut kvs = Vec::with_capacity(kept.len());
-    for (key, version) in kept {
+    // Values are read last, and only those of the response. Collecting reuses the allocation.
+    let to_kv = |(key, version): (Bytes, Version)| {
         let version = if request.keys_only { version.without_value() } else { version };
-        kvs.push(version.to_kv(snapshot.view, &key)?);
-    }
+        version.to_kv(snapshot.view, &key)
+    };
+    let kvs = kept.into_iter().map(to_kv).collect::<Result<_, _>>()?;
     Ok(RangeResponse { revision: snapshot.revision, kvs, more, count })
 }
 
