@@ -9,6 +9,8 @@
 //! [`sealed`], and a message with a limit on its entries, [`append`].
 
 pub mod append;
+#[cfg(feature = "grpc")]
+pub mod gateway;
 pub mod sealed;
 #[cfg(feature = "grpc")]
 mod sealed_codec;
@@ -59,7 +61,7 @@ pub mod balsa {
         }
     }
 
-    /// The state of the members, for monitors.
+    /// The state of the members, and browsing the keys.
     pub mod monitor {
         /// Version 1.
         #[allow(missing_docs, clippy::all)] // Generated.

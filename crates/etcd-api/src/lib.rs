@@ -93,10 +93,10 @@ use router::Routers;
 
 pub use auth::{Jwt, JwtError};
 pub use discovery::{DiscoveryError, DiscoveryService};
-pub use gateway::GATEWAY_ROUTES;
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces};
+pub use proto::gateway::GATEWAY_ROUTES;
 pub use raft_net::listener::Listener;
 pub use slow::Thresholds;
 pub use version::{API_VERSION, BALSA_VERSION};

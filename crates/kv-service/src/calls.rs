@@ -5,6 +5,7 @@
 //! | `Leases` | the leader | forwards renewals in batches, since only the leader tracks deadlines |
 //! | `Hash` | all other members | detects corruption |
 //! | `Status` | all other members | lets a monitor see the whole cluster through one member |
+//! | `Transfer` | the leader | lets an operator move the leadership through any member |
 //!
 //! They travel over the peer port as [application calls](ApplicationCall), which the transport does
 //! not interpret. `peer_service.rs` serves them.
@@ -23,8 +24,9 @@ use raft_net::{HandshakeError, Peer};
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";
 const STATUS: &str = "Status";
+const TRANSFER: &str = "Transfer";
 /// The names of all methods.
-pub const METHODS: &[&str] = &[LEASES, HASH, STATUS];
+pub const METHODS: &[&str] = &[LEASES, HASH, STATUS, TRANSFER];
 
 /// A request from another member.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,6 +34,7 @@ pub enum Request {
     Leases(Vec<LeaseRequest>),
     Hash(HashRequest),
     Status,
+    Transfer { to: NodeId },
 }
 
 /// The response to a [`Request`].
@@ -43,6 +46,7 @@ pub enum Response {
         hash: DataHash,
     },
     Status(Bytes),
+    Transferred,
 }
 
 /// A request to renew a lease, or to get its remaining TTL.
@@ -143,6 +147,21 @@ pub async fn fetch_status(
     Ok(status)
 }
 
+/// Asks the leader to transfer its leadership, and waits until it has.
+///
+/// # Errors
+///
+/// If there is no connection, the transfer fails, or the call times out.
+pub async fn forward_transfer(
+    transport: &GrpcTransport,
+    leader: NodeId,
+    to: NodeId,
+    timeout: Duration,
+) -> Result<(), DialError> {
+    let request = encode(&wire::TransferRequest { to: to.0 });
+    transport.call(leader, ApplicationCall { method: TRANSFER, request, timeout }).await.map(drop)
+}
+
 impl Request {
     /// Decodes a request to one of the [`METHODS`].
     pub fn decode(method: &str, request: Bytes) -> Result<Request, ApplicationError> {
@@ -162,6 +181,10 @@ impl Request {
                 Ok(Request::Hash(HashRequest { revision, applied: Index(applied) }))
             }
             STATUS => Ok(Request::Status),
+            TRANSFER => {
+                let wire::TransferRequest { to } = Message::decode(request).map_err(invalid)?;
+                Ok(Request::Transfer { to: NodeId(to) })
+            }
             _ => Err(ApplicationError::Invalid(format!("unknown method {method}"))),
         }
     }
@@ -177,6 +200,7 @@ impl Response {
                 encode(&wire::HashReply { sender: sender.0, hash, compact_revision })
             }
             Response::Status(status) => encode(&wire::StatusReply { status }),
+            Response::Transferred => Bytes::new(),
         }
     }
 }

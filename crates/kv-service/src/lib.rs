@@ -11,7 +11,7 @@
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the disk space monitor |
 //! | `space` | the disk reserve, and the limiter that rejects puts before the disk is full |
-//! | `calls`, `peer_service` | calls between members: lease renewals, hashes and status |
+//! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, leader transfers |
 //!
 //! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local
 //! to a member: clocks, threads, retries and limits.
@@ -39,8 +39,8 @@ pub use space::Disk;
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Identity, LockKey, NodeWatchStream, Renewals, Served, StreamItem, keys_below,
-        network,
+        Auditor, Browsed, Identity, LockKey, NodeWatchStream, Renewals, Served, StreamItem,
+        keys_below, network,
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }

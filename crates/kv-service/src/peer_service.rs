@@ -43,6 +43,10 @@ async fn handle(client: &Client, request: Request) -> Result<Response, Applicati
             let hash = corruption::hash(client, request).await.map_err(unavailable)?;
             Response::Hash { sender: client.inner.handle.member, hash }
         }
+        Request::Transfer { to } => {
+            client.move_leader(to).await.map_err(unavailable)?;
+            Response::Transferred
+        }
         Request::Status => {
             let encode = client.inner.encode_status.get();
             Response::Status(encode.ok_or_else(|| unavailable("it does not serve clients"))?(

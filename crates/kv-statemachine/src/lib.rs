@@ -43,7 +43,7 @@
 //!   background/   jobs that propose commands: auto-compaction, the space alarm, lease expiry
 //!   machine/      KvStateMachine and KvReader: apply entries, commit, publish
 //!   watch/        the watch hub and watch streams
-//!   read/         KvView: ranges, hashes, usage by prefix
+//!   read/         KvView: ranges, hashes, usage by prefix, browsing
 //!   exec/         command execution: transactions, leases, compaction, cost estimates
 //!   state/        leases, users and roles, alarms, metadata
 //!   codec/        protobuf encoding; the only user of generated types
@@ -69,6 +69,7 @@ pub use machine::KvStateMachine;
 pub use machine::reader::KvReader;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
+pub use read::browse;
 pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
 pub use read::view::KvView;
 pub use state::alarms::{Alarms, cost_bytes};

@@ -10,7 +10,7 @@
 //! lost a permission, so every method that needs one checks it again.
 //!
 //! The gateway calls the same services, so the same rules apply. The HTTP endpoints `/health`,
-//! `/livez`, `/readyz`, `/version` and `/metrics` are open to all.
+//! `/livez`, `/readyz`, `/version` and `/metrics` are open to all, as are the console's files.
 
 mod audit;
 pub mod jwt;
@@ -92,7 +92,9 @@ const RULES: &[(&str, &[&str], Rule)] = &[
     ("etcdserverpb.Auth", &["UserGrantRole", "UserRevokeRole", "RoleAdd", "RoleDelete"], Root),
     ("etcdserverpb.Auth", &["RoleGrantPermission", "RoleRevokePermission"], Root),
     ("balsa.monitor.v1.Monitor", &["Members"], User),
-    ("balsa.monitor.v1.Monitor", &["Prefixes"], Root),
+    ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership"], Root),
+    ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the rest is omitted")),
+    ("balsa.monitor.v1.Monitor", &["History"], UserWith("read on the key")),
     ("grpc.health.v1.Health", &["Check", "Watch"], Open),
     ("grpc.reflection.v1.ServerReflection", &["ServerReflectionInfo"], Open),
     ("grpc.reflection.v1alpha.ServerReflection", &["ServerReflectionInfo"], Open),

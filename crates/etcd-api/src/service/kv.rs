@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use kv_service::Consistency;
 use kv_statemachine::codec::requests;
 use kv_statemachine::{KeyRange, RequestOp, TxnRequest};
 use proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner, range_stream};
+use super::{Context, OnLearner, consistency, range_stream};
 use crate::messages::stream_response;
 use crate::{convert, status};
 
@@ -32,7 +31,8 @@ impl Kv for KvService {
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<wire::RangeResponse>, Status> {
-        let context = self.context.admit(&request, on_learner(request.get_ref()))?;
+        let context =
+            self.context.admit(&request, OnLearner::for_read(request.get_ref().serializable))?;
         let consistency = consistency(request.get_ref().serializable);
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
         context.describe(&range.range);
@@ -116,12 +116,4 @@ fn first_keys(txn: &TxnRequest) -> Option<KeyRange> {
             RequestOp::Txn(txn) => first_keys(txn),
         },
     }
-}
-
-fn on_learner(request: &wire::RangeRequest) -> OnLearner {
-    if request.serializable { OnLearner::Serve } else { OnLearner::Reject }
-}
-
-fn consistency(is_serializable: bool) -> Consistency {
-    if is_serializable { Consistency::Serializable } else { Consistency::Linearizable }
 }

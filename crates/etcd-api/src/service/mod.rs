@@ -1,6 +1,7 @@
 //! The gRPC services, and what they share.
 
 mod auth;
+mod browse;
 mod cluster;
 mod kv;
 mod lease;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_service::server::{Identity, Served};
-use kv_service::{Client, Error, Header};
+use kv_service::{Client, Consistency, Error, Header};
 use kv_statemachine::KeyRange;
 use proto::etcdserverpb::ResponseHeader;
 use raft_core::RoleName;
@@ -103,6 +104,17 @@ pub enum OnLearner {
     Serve,
     /// Reject the request.
     Reject,
+}
+
+impl OnLearner {
+    /// As in etcd, a learner serves only serializable reads.
+    fn for_read(is_serializable: bool) -> OnLearner {
+        if is_serializable { OnLearner::Serve } else { OnLearner::Reject }
+    }
+}
+
+fn consistency(is_serializable: bool) -> Consistency {
+    if is_serializable { Consistency::Serializable } else { Consistency::Linearizable }
 }
 
 impl Context {

@@ -1,4 +1,5 @@
-//! The service `balsa.monitor.v1.Monitor`: the live status of all members, for `kvctl top`.
+//! The service `balsa.monitor.v1.Monitor`: the live status of all members, for `kvctl top` and the
+//! web console. Its methods for keys are in [`browse`].
 //!
 //! ```text
 //!   client ─ Members ─▶ this member ══ Status, on the connections for Raft ══▶ the others
@@ -23,7 +24,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner};
+use super::{Context, OnLearner, browse};
 use crate::clients::ClientLoad;
 use crate::metrics::{Durations, Metrics};
 use crate::status;
@@ -91,6 +92,8 @@ impl MonitorService {
             id: member.id.0,
             name: member.name,
             client_urls: member.client_urls,
+            peer_urls: member.peer_urls,
+            is_learner: member.is_learner,
             alarms: own.map(|alarm| alarm.kind.to_string()).collect(),
             status,
             failure,
@@ -180,15 +183,19 @@ impl Monitor for MonitorService {
         let alarms = client.alarms(Consistency::Serializable).await.map_err(status::of_error)?;
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
-        if !client.is_root() {
-            let statuses = members.iter_mut().filter_map(|member| member.status.as_mut());
-            statuses.for_each(|status| status.clients.clear());
+        let is_root = client.is_root();
+        if !is_root {
+            for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
+                (status.clients, status.keys) = Default::default();
+            }
         }
         let header = client.header();
         Ok(Response::new(wire::MembersResponse {
             members,
             cluster: header.cluster,
             responder: header.member.0,
+            user: client.user().unwrap_or_default().to_owned(),
+            is_root,
         }))
     }
 
@@ -214,6 +221,43 @@ impl Monitor for MonitorService {
             prefixes: prefixes(&writes.summary, depth),
         };
         Ok(Response::new(wire::PrefixesResponse { space, writes: Some(writes) }))
+    }
+
+    async fn list(
+        &self,
+        request: Request<wire::ListRequest>,
+    ) -> Result<Response<wire::ListResponse>, Status> {
+        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let context = self.context.admit(&request, on_learner)?;
+        browse::list(context, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn search(
+        &self,
+        request: Request<wire::SearchRequest>,
+    ) -> Result<Response<wire::SearchResponse>, Status> {
+        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let context = self.context.admit(&request, on_learner)?;
+        browse::search(context, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn history(
+        &self,
+        request: Request<wire::HistoryRequest>,
+    ) -> Result<Response<wire::HistoryResponse>, Status> {
+        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let context = self.context.admit(&request, on_learner)?;
+        browse::history(context, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<wire::TransferLeadershipRequest>,
+    ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let transferred = context.client.transfer_leadership(NodeId(request.get_ref().to)).await;
+        transferred.map_err(status::of_error)?;
+        Ok(Response::new(wire::TransferLeadershipResponse {}))
     }
 }
 

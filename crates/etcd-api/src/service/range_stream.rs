@@ -16,7 +16,7 @@ use kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_
 use proto::etcdserverpb as wire;
 use tonic::Status;
 
-use super::CallContext;
+use super::{CallContext, consistency};
 use crate::{convert, status};
 
 /// The number of keys in the first chunk.
@@ -27,9 +27,7 @@ pub fn start(
     context: CallContext,
     request: wire::RangeRequest,
 ) -> Result<impl Stream<Item = Result<wire::RangeStreamResponse, Status>>, Status> {
-    let is_serializable = request.serializable;
-    let consistency =
-        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+    let consistency = consistency(request.serializable);
     let request = requests::range(request).map_err(status::of_kv_error)?;
     check_range(&request).map_err(status::of_kv_error)?;
     check(&request)?;

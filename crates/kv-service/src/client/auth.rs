@@ -321,6 +321,11 @@ impl Client {
         }
     }
 
+    /// The name of this client's user, while authentication is enabled.
+    pub fn user(&self) -> Option<&str> {
+        self.identity.caller.name().filter(|_| self.is_restricted())
+    }
+
     /// Whether this client has the role `root`, or needs none, as far as this node knows.
     pub fn is_root(&self) -> bool {
         self.check_on(&self.inner.reader.view(), &[Need::Root]).is_ok()

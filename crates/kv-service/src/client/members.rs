@@ -13,6 +13,7 @@ use raft_replica::{CallError, MemberRecords};
 use raft_storage::StorageError;
 
 use super::{Client, Consistency};
+use crate::calls;
 use crate::error::Error;
 
 impl Client {
@@ -115,6 +116,31 @@ impl Client {
                 RequestError::NotDone(_) | RequestError::Unknown(_) => Error::TransferTimedOut,
             }),
         }
+    }
+
+    /// Like [`Client::move_leader`], but any member accepts it and forwards it to the leader.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::move_leader`].
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), Error> {
+        // The leader does not check the caller again; see `change`.
+        self.ready().await?;
+        let status = self.inner.replica.status();
+        let leader = status.leader.filter(|leader| *leader != self.inner.handle.member);
+        let (Some(leader), Some(transport)) = (leader, self.inner.handle.transport.upgrade())
+        else {
+            return self.move_leader(to).await;
+        };
+        self.authorize(&[Need::Root], &format!("make {to:x} the leader")).await?;
+        if !status.membership.voters.contains(&to) {
+            return Err(Error::BadTransferee);
+        }
+        let forwarded = calls::forward_transfer(&transport, leader, to, self.inner.limits.timeout);
+        forwarded.await.map_err(|error| {
+            tracing::warn!(%error, "the leader did not transfer its leadership");
+            Error::TransferTimedOut
+        })
     }
 
     async fn change(&self, change: MemberChange) -> Result<Changed, Error> {

@@ -12,6 +12,7 @@
 
 mod auth;
 mod backup;
+mod browse;
 mod defragment;
 mod leases;
 mod locks;
@@ -53,6 +54,7 @@ use crate::space::SpaceLimiter;
 
 pub use auth::{Auditor, AuthSettings, Identity};
 pub use backup::Backup;
+pub use browse::Browsed;
 pub use leases::{HeldLease, LeaseCounts, LeaseTime};
 pub use locks::{ElectionObserver, HeldLock, LockKey, keys_below};
 pub(crate) use members::PublishedMembers;

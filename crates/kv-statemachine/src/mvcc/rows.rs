@@ -346,6 +346,17 @@ pub(crate) fn ended_version(
     first.map_or(Ok(None), |first| follow_changes(view, first, after))
 }
 
+/// The last marked change of a key up to a revision.
+pub(crate) fn last_mark(
+    view: &dyn StateView,
+    key: &[u8],
+    revision: i64,
+) -> Result<Option<Change>, StorageError> {
+    let end = mark_key(key, Change::first_of(revision + 1));
+    let mark = view.scan(MARKS, &escape(key), Some(&end), Order::Descending).next();
+    mark.map(|row| Ok(decode_mark_key(&row?.0)?.1)).transpose()
+}
+
 /// The version that a put wrote, and the revision that ended it, if it has ended.
 pub(crate) fn written_version(
     view: &dyn StateView,

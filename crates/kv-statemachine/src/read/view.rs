@@ -319,7 +319,7 @@ impl KvView {
         Writer::new(overlay, &self.applied, counts, alarms, self.leases, auth)
     }
 
-    fn snapshot(&self) -> Snapshot<'_> {
+    pub(super) fn snapshot(&self) -> Snapshot<'_> {
         Snapshot {
             view: self.view.as_ref(),
             counts: &self.counts,

@@ -229,6 +229,16 @@ impl AuthState {
         Ok(user)
     }
 
+    /// The keys that a caller may read, as sorted and disjoint ranges.
+    pub(crate) fn readable(&self, caller: &Caller) -> Vec<KeyRange> {
+        let user = self.user_of(caller).ok().flatten();
+        if !self.restricts(caller) || user.is_some_and(|user| user.roles.contains(ROOT)) {
+            return vec![KeyRange::prefix("")];
+        }
+        let mut keys = self.keys_of(user);
+        keys.of_all_roles(Access::Read).0.iter().map(Interval::to_range).collect()
+    }
+
     /// Checks that a caller has all required permissions. Lease keys are read from `view`.
     pub(crate) fn authorize(
         &self,
@@ -243,9 +253,7 @@ impl AuthState {
         if user.is_some_and(|user| user.roles.contains(ROOT)) {
             return Ok(());
         }
-        let roles = user.into_iter().flat_map(|user| &user.roles);
-        let roles = roles.filter_map(|name| self.roles.get(name)).collect();
-        let mut keys = UserKeys { roles, of_all_roles: [None, None], lease_lookups: 0 };
+        let mut keys = self.keys_of(user);
         let mut checked_leases = BTreeSet::new();
         for need in needs {
             let is_met = match need {
@@ -261,6 +269,12 @@ impl AuthState {
             reject_if(!is_met, AuthError::PermissionDenied)?;
         }
         Ok(())
+    }
+
+    fn keys_of(&self, user: Option<&User>) -> UserKeys<'_> {
+        let roles = user.into_iter().flat_map(|user| &user.roles);
+        let roles = roles.filter_map(|name| self.roles.get(name)).collect();
+        UserKeys { roles, of_all_roles: [None, None], lease_lookups: 0 }
     }
 }
 

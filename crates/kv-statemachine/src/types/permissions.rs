@@ -158,6 +158,13 @@ impl Interval {
         };
         Interval { start: range.key.clone(), end }
     }
+
+    pub(crate) fn to_range(&self) -> KeyRange {
+        match &self.end {
+            End::Before(end) => KeyRange::between(self.start.clone(), end.clone()),
+            End::Unbounded => KeyRange::from_key(self.start.clone()),
+        }
+    }
 }
 
 /// Sorted intervals, with at least one key between any two.

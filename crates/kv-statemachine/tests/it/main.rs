@@ -3,6 +3,7 @@
 
 mod against_model;
 mod backups;
+mod browse;
 mod codec;
 mod cost;
 mod determinism;

@@ -11,6 +11,8 @@ mod targets;
 use std::time::{Duration, Instant};
 
 use bench::client::Connection;
+use proto::balsa::monitor::v1::SearchRequest;
+use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{
@@ -63,6 +65,29 @@ async fn a_user_is_not_delayed_by_abuse_without_a_login() {
     let _alone = run_alone();
     let mut test = Test::start(true).await;
     test.abuse_by_protocol(Duration::from_secs(5)).await;
+    test.finish(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
+async fn a_quiet_client_is_not_delayed_by_searches_of_two_million_keys() {
+    const KEYS: usize = 2_000_000;
+    let _alone = run_alone();
+    let mut test = Test::start(false).await;
+    fill(&test.endpoint, "many/", KEYS, 100).await;
+    println!("filling: {}", test.quiet.end_period());
+    let mut monitor = MonitorClient::new(connect(&test.endpoint).await);
+    for _ in 0..5 {
+        let (prefix, text) = ("many/".into(), "absent".into());
+        let mut request = SearchRequest { prefix, text, in_values: true, ..Default::default() };
+        let (mut examined, began) = (0, Instant::now());
+        while examined == 0 || !request.start.is_empty() {
+            let step = monitor.search(request.clone()).await.expect("search").into_inner();
+            (examined, request.start) = (examined + step.examined, step.next);
+        }
+        assert_eq!(examined, KEYS as u64);
+        test.end_period(format!("a search of {:?}", began.elapsed()));
+    }
     test.finish(true).await;
 }
 

@@ -1,0 +1,95 @@
+//! Browsing the keys that a client may read: the key tree, search, and the history of a key.
+
+use budget::Meter;
+use bytes::Bytes;
+use kv_statemachine::auth::{Access, Need};
+use kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
+use kv_statemachine::{KeyRange, KvError, KvView, ReadError};
+
+use super::{Client, Consistency, Served};
+use crate::error::Error;
+
+/// A page of results, with the revisions that could be read when it was served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Browsed<T> {
+    /// The results.
+    pub page: T,
+    /// The latest revision.
+    pub revision: i64,
+    /// The oldest revision that is not compacted.
+    pub oldest_revision: i64,
+}
+
+/// Browsing; see [`kv_statemachine::browse`].
+///
+/// # Errors
+///
+/// Permission is denied if the client may read none of the requested keys. See [`Error`] for the
+/// others.
+impl Client {
+    /// Lists a page of one level of the key tree.
+    pub async fn serve_level(
+        &self,
+        prefix: Bytes,
+        cursor: Cursor,
+        consistency: Consistency,
+    ) -> Result<Served<Browsed<Level>>, Error> {
+        let (scope, needs) = self.scope(prefix, consistency).await?;
+        self.browse(needs, move |view, meter| view.list(&scope, &cursor, meter)).await
+    }
+
+    /// Performs one step of a search among the keys with a prefix.
+    pub async fn serve_search(
+        &self,
+        prefix: Bytes,
+        query: Query,
+        cursor: Cursor,
+        consistency: Consistency,
+    ) -> Result<Served<Browsed<SearchStep>>, Error> {
+        let (scope, needs) = self.scope(prefix, consistency).await?;
+        self.browse(needs, move |view, meter| view.search(&scope, &query, &cursor, meter)).await
+    }
+
+    /// Lists up to `limit` versions of a key, from `revision` backwards; 0 means the latest.
+    pub async fn serve_history(
+        &self,
+        key: Bytes,
+        revision: i64,
+        limit: usize,
+        consistency: Consistency,
+    ) -> Result<Served<Browsed<History>>, Error> {
+        if key.is_empty() {
+            return Err(KvError::EmptyKey.into());
+        }
+        self.view(consistency).await?;
+        let needs = vec![Need::Keys(Access::Read, KeyRange::single(key.clone()))];
+        self.browse(needs, move |view, meter| view.history(&key, revision, limit, meter)).await
+    }
+
+    /// The keys with a prefix that this client may read now, and the permissions for them. Those are
+    /// checked again on the view that serves the read.
+    async fn scope(
+        &self,
+        prefix: Bytes,
+        consistency: Consistency,
+    ) -> Result<(Scope, Vec<Need>), Error> {
+        let scope = self.view(consistency).await?.scope(&self.identity.caller, prefix.clone());
+        let ranges = match scope.ranges() {
+            [] => vec![KeyRange::prefix(prefix)],
+            ranges => ranges.to_vec(),
+        };
+        Ok((scope, ranges.into_iter().map(|range| Need::Keys(Access::Read, range)).collect()))
+    }
+
+    async fn browse<T: Send + 'static>(
+        &self,
+        needs: Vec<Need>,
+        read: impl Fn(&KvView, &mut Meter) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<Served<Browsed<T>>, Error> {
+        let read = move |view: &KvView, meter: &mut Meter| {
+            let (revision, oldest_revision) = (view.revision(), view.oldest_revision());
+            Ok(Browsed { page: read(view, meter)?, revision, oldest_revision })
+        };
+        self.read_authorized(needs, read).await
+    }
+}

@@ -1,0 +1,214 @@
+//! Compares levels, searches and histories with what the model's keys imply.
+
+use std::collections::BTreeMap;
+
+use budget::Meter;
+use bytes::Bytes;
+use kv_model::Model;
+use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
+use kv_statemachine::{
+    CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
+};
+use raft_core::{Position, Term};
+
+use crate::support::{Node, Rng};
+
+/// Up to four bytes, so that keys are often prefixes of each other.
+fn word(rng: &mut Rng) -> Bytes {
+    (0..=rng.below(4)).map(|_| b"//0aB\0\xff"[rng.below(7) as usize]).collect()
+}
+
+fn range(rng: &mut Rng) -> KeyRange {
+    match rng.below(6) {
+        0 => KeyRange::from_key(word(rng)),
+        1 | 2 => KeyRange::single(word(rng)),
+        _ => KeyRange::prefix(word(rng)),
+    }
+}
+
+fn user() -> Caller {
+    Caller::User { name: "ann".into(), auth_revision: None }
+}
+
+/// A store with a random history, in which `ann` may read random ranges.
+fn random_store(rng: &mut Rng) -> (KvView, Model) {
+    let (mut node, mut model) = (Node::new(), Model::default());
+    let mut changes = vec![AuthChange::AddRole { role: "ann".into() }];
+    for name in [ROOT, "ann"] {
+        changes.push(AuthChange::AddUser { user: name.into(), password_hash: None });
+        changes.push(AuthChange::GrantRole { user: name.into(), role: name.into() });
+    }
+    for _ in 0..6 {
+        let access = [Access::Read, Access::Write, Access::ReadWrite][rng.below(3) as usize];
+        let permission = Permission { access, range: range(rng) };
+        changes.push(AuthChange::GrantPermission { role: "ann".into(), permission });
+    }
+    let mut changes = changes.into_iter().map(Operation::Auth);
+    node.machine.set_removal_pace(1 + rng.below(4) as u32);
+    for step in 0..=400 {
+        let operation = changes.next().unwrap_or_else(|| match rng.below(200) {
+            _ if step == 400 => Operation::Auth(AuthChange::SetEnabled(true)),
+            0 => Operation::Compact(CompactRequest {
+                revision: model.revision() - rng.below(9) as i64,
+            }),
+            1..20 => Operation::DeleteRange(DeleteRangeRequest {
+                range: KeyRange::prefix(word(rng)),
+                prev_kv: false,
+            }),
+            _ => {
+                let padding = ".".repeat(300 * rng.below(2) as usize);
+                Operation::Put(PutRequest::of(word(rng), [padding.as_bytes(), &word(rng)].concat()))
+            }
+        });
+        let expected =
+            model.apply(&operation, Position { term: Term(1), index: node.index().next() });
+        assert_eq!(node.run(operation).outcome, expected);
+    }
+    (node.view(), model)
+}
+
+fn info(kv: &KeyValue) -> VersionInfo {
+    let KeyValue { mod_revision, version, lease, .. } = *kv;
+    VersionInfo { mod_revision, version, lease, value_bytes: kv.value.len() as u64 }
+}
+
+/// Runs a check with random callers, prefixes and cursors, and the keys that they should see.
+fn with_visible_keys(
+    check: impl Fn(&KvView, &Caller, Bytes, Cursor, Vec<KeyValue>, &mut Rng, &str),
+) {
+    for seed in 0..60 {
+        let rng = &mut Rng::new(seed);
+        let (view, model) = random_store(rng);
+        for _ in 0..30 {
+            let caller = if rng.one_in(2) { user() } else { Caller::Node };
+            let prefix = word(rng);
+            let prefix = prefix.slice(..prefix.len().min(rng.below(3) as usize));
+            let revision =
+                (model.revision() - 30 * rng.below(3) as i64).max(view.oldest_revision());
+            let mut keys = model.keys(&KeyRange::prefix(prefix.clone()), revision);
+            keys.retain(|kv| {
+                model.users().check_read(&caller, &KeyRange::single(kv.key.clone())).is_ok()
+            });
+            let cursor = Cursor { start: Bytes::new(), limit: 1 + rng.below(4) as usize, revision };
+            let at = format!("seed {seed}, {caller:?}, {prefix:?}, {cursor:?}");
+            check(&view, &caller, prefix, cursor, keys, rng, &at);
+        }
+    }
+}
+
+#[test]
+fn a_level_has_exactly_the_keys_that_the_caller_may_read() {
+    with_visible_keys(|view, caller, prefix, mut cursor, keys, _, at| {
+        let mut expected = BTreeMap::new();
+        for kv in &keys {
+            let Some(end) = kv.key[prefix.len()..].iter().position(|byte| *byte == b'/') else {
+                expected.insert(kv.key.clone(), Child::Key(info(kv)));
+                continue;
+            };
+            let name = kv.key.slice(..=prefix.len() + end);
+            let keys = keys.iter().filter(|kv| kv.key.starts_with(&name)).count() as u64;
+            expected.insert(name, Child::Directory { keys });
+        }
+        let (scope, mut found) = (view.scope(caller, prefix), Vec::new());
+        loop {
+            let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect(at);
+            assert!(level.children.len() <= cursor.limit, "{at}");
+            assert_eq!(level.keys, keys.len() as u64, "{at}");
+            found.extend(level.children);
+            let Some(next) = level.next else { break };
+            assert!(expected.contains_key(&next), "{at}: the cursor reveals {next:?}");
+            cursor.start = next;
+        }
+        assert_eq!(found, Vec::from_iter(expected), "{at}");
+    });
+}
+
+#[test]
+fn a_search_finds_exactly_the_matches_that_the_caller_may_read() {
+    with_visible_keys(|view, caller, prefix, mut cursor, keys, rng, at| {
+        let text = [&b"a"[..], b"b", b"A/", b"\xff"][rng.below(4) as usize];
+        let query =
+            Query { text: text.into(), in_values: rng.one_in(2), ignore_case: rng.one_in(2) };
+        let has = |bytes: &[u8]| {
+            let equals =
+                |part: &[u8]| part == text || query.ignore_case && part.eq_ignore_ascii_case(text);
+            bytes.windows(text.len()).any(equals)
+        };
+        let expected = keys.iter().map(|kv| (kv.key.clone(), query.in_values && has(&kv.value)));
+        let expected: Vec<_> = expected.filter(|(key, in_value)| has(key) || *in_value).collect();
+        let (scope, mut found, mut examined) = (view.scope(caller, prefix), Vec::new(), 0);
+        loop {
+            let step = view.search(&scope, &query, &cursor, &mut Meter::unlimited()).expect(at);
+            found.extend(step.matches.into_iter().map(|it| (it.key, has(&it.excerpt))));
+            examined += step.examined;
+            let Some(next) = step.next else { break };
+            if cursor.revision == view.revision() {
+                assert_eq!(examined + step.remaining, keys.len() as u64, "{at}");
+            }
+            cursor.start = next;
+        }
+        assert_eq!((found, examined), (expected, keys.len() as u64), "{at}: {query:?}");
+    });
+}
+
+#[test]
+fn a_history_has_all_changes_that_are_not_compacted() {
+    for seed in 0..60 {
+        let rng = &mut Rng::new(seed);
+        let (view, model) = random_store(rng);
+        for _ in 0..30 {
+            let (key, oldest) = (word(rng), view.oldest_revision());
+            let range = KeyRange::single(key.clone());
+            let changes = model.changes_of(&range, oldest + 1..=model.revision()).map(|change| {
+                let deletion = VersionInfo { mod_revision: change.revision, ..Default::default() };
+                change.written.as_ref().map_or(deletion, info)
+            });
+            let expected: Vec<_> =
+                model.get(&key, oldest).map(info).into_iter().chain(changes).collect();
+            let (mut found, mut next) = (Vec::new(), Some(0));
+            while let Some(revision) = next {
+                let page =
+                    view.history(&key, revision, 3, &mut Meter::unlimited()).expect("history");
+                found.extend(page.versions);
+                next = page.next;
+            }
+            found.reverse();
+            assert_eq!(found, expected, "seed {seed}, {key:?}");
+        }
+    }
+}
+
+#[test]
+fn the_cost_of_a_page_or_a_step_does_not_grow_with_the_keys() {
+    let mut node = Node::new();
+    let keys = (0..100_000).map(|number| format!("app/{}/{number:06}", number % 4));
+    node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
+    let (view, cursor) = (node.view(), Cursor { limit: 100, ..Cursor::default() });
+    for (prefix, children) in [("", 1), ("app/", 4), ("app/2/", 100)] {
+        let (scope, before) = (view.scope(&Caller::Node, prefix.into()), node.store.reads());
+        let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
+        let rows = node.store.reads() - before;
+        assert!(level.children.len() == children && rows < 3000, "{prefix}: {rows} rows");
+    }
+    let (scope, query) =
+        (view.scope(&Caller::Node, Bytes::new()), Query { text: "x".into(), ..Query::default() });
+    let step = view.search(&scope, &query, &cursor, &mut Meter::unlimited()).expect("search");
+    assert!(step.next.is_some() && step.examined < 40_000, "{step:?}");
+}
+
+#[test]
+fn a_level_at_a_past_revision_does_not_read_older_deletions_for_each_directory() {
+    let mut node = Node::new();
+    let keys = (0..200).map(|n| format!("a{n}/k")).chain((0..5000).map(|n| format!("z/{n}")));
+    node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
+    let range = KeyRange::prefix("z/");
+    node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
+    let cursor = Cursor { limit: 100, revision: node.view().revision(), ..Cursor::default() };
+    node.run(Operation::Put(PutRequest::of("later", "v")));
+    let (view, before) = (node.view(), node.store.reads());
+    let scope = view.scope(&Caller::Node, Bytes::new());
+    let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
+    let rows = node.store.reads() - before;
+    assert!(level.children.len() == 100 && rows < 5000, "{rows} rows");
+}
