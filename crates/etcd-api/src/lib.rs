@@ -23,7 +23,7 @@
 //! ```text
 //!   client ─▶ connection ─▶ router ─┬▶ admission ─▶ service ─▶ Client
 //!             (HTTP/1, HTTP/2)      └▶ access ─┬▶ gateway: /v3/…, calls the services
-//!                                              └▶ pages: /health, /version, /metrics
+//!                                              └▶ pages: /health, /metrics, /console
 //! ```
 //!
 //! A module imports only modules below it in this table.
@@ -36,7 +36,7 @@
 //! | `service` | the gRPC services |
 //! | `access` | host and origin checks for HTTP requests |
 //! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
-//! | `pages` | health checks, version and metrics over HTTP |
+//! | `pages` | health checks, version, metrics and the console's files |
 //! | `messages` | reading requests within the memory budget; encoding streams |
 //! | `options` | the server's listeners and settings |
 //! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
@@ -92,6 +92,7 @@ use connection::ConnectionHandler;
 use router::Routers;
 
 pub use auth::{Jwt, JwtError};
+pub use console::{Mode as ConsoleMode, is_built as has_console};
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};

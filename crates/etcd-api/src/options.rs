@@ -68,6 +68,8 @@ pub struct Options {
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the gRPC services are also served as JSON over HTTP.
     pub has_gateway: bool,
+    /// How the web console is served at `/console`; `None` turns it off. It needs the gateway.
+    pub console: Option<console::Mode>,
     /// The allowed host names of HTTP requests, without ports. Empty allows all.
     pub allowed_hosts: Vec<String>,
     /// The allowed CORS origins, such as `http://example.com:8080`. Empty allows all.
@@ -132,6 +134,7 @@ impl Default for Options {
             extensive_metrics: false,
             pushed_metrics: None,
             has_gateway: true,
+            console: Some(console::Mode::ReadWrite),
             allowed_hosts: vec![],
             allowed_origins: vec![],
             jwt: None,

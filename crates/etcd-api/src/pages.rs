@@ -1,4 +1,5 @@
-//! The HTTP endpoints for health checks, version and metrics. Paths, bodies and codes match etcd's.
+//! The HTTP endpoints for health checks, version and metrics, whose paths, bodies and codes match
+//! etcd's, and the files of the web console.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Path, Query, State};
 use axum::routing::any;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
 use kv_service::{Client, Consistency, Error};
 use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use raft_core::RoleName;
@@ -80,6 +81,25 @@ pub fn router(pages: Pages) -> Router {
 /// The monitoring endpoints: metrics and health checks.
 pub fn metrics_router(pages: Pages) -> Router {
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
+}
+
+/// The files of the web console.
+pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
+    let serve =
+        any(async move |Extension(call): Extension<Arc<Call>>, method: Method, uri: Uri| {
+            if !has_gateway {
+                let text =
+                    "the console needs --enable-grpc-gateway; `kvctl console` works without it";
+                return failure(StatusCode::NOT_FOUND, text);
+            }
+            let response = console::respond(&method, uri.path(), mode);
+            call.hold(
+                call.connection.accounts.responses.acquire(response.body().len() as u64).await,
+            );
+            response.map(Body::from)
+        });
+    let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", console::PATH));
+    paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
 }
 
 fn status_pages(pages: Pages) -> Router<Pages> {

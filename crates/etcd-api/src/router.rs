@@ -111,6 +111,9 @@ impl Routers {
                 options,
             ));
         }
+        if let Some(mode) = options.console {
+            http = http.merge(pages::console_router(mode, options.has_gateway));
+        }
         let access = Access {
             hosts: options.allowed_hosts.clone(),
             origins: options.allowed_origins.clone(),

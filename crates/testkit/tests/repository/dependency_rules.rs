@@ -149,10 +149,17 @@ const RULES: &[Rule] = &[
         others: WITHOUT_BUILD_TOOLS,
     },
     Rule {
+        package: "balsa-console",
+        features: DEFAULT_FEATURES,
+        ours: &[],
+        others: WITHOUT_SYSTEM_ACCESS,
+    },
+    Rule {
         package: "balsa-etcd-api",
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-budget",
+            "balsa-console",
             "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-proto",
@@ -186,6 +193,7 @@ const RULES: &[Rule] = &[
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-budget",
+            "balsa-console",
             "balsa-etcd-api",
             "balsa-kv-service",
             "balsa-kv-statemachine",
@@ -216,7 +224,13 @@ const RULES: &[Rule] = &[
     Rule {
         package: "balsa-cli",
         features: DEFAULT_FEATURES,
-        ours: &["balsa-proto", "balsa-raft-core", "balsa-raft-net", "balsa-raft-storage"],
+        ours: &[
+            "balsa-console",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-net",
+            "balsa-raft-storage",
+        ],
         others: WITHOUT_BUILD_TOOLS,
     },
     // Users copy the examples. These must not need a C++ compiler.

@@ -259,6 +259,7 @@ fn options(settings: &Settings) -> Options {
         extensive_metrics: settings.extensive_metrics,
         pushed_metrics: settings.pushed_metrics.clone(),
         has_gateway: settings.has_gateway,
+        console: settings.console,
         allowed_hosts: settings.allowed_hosts.clone(),
         allowed_origins: settings.allowed_origins.clone(),
         jwt: settings.jwt.clone(),

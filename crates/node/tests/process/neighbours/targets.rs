@@ -22,7 +22,10 @@ const REQUESTS: &str = "
     Leader {name: noisy/large}
     Authenticate {name: root, password: guess}
     UserAdd {name: noisy, password: pw}
-    Prefixes {depth: 3}";
+    Prefixes {depth: 3}
+    List {prefix: noisy/large/, limit: 1000}
+    Search {prefix: noisy/, text: absent, in_values: true, ignore_case: true}
+    History {key: noisy/put, limit: 1000}";
 
 const PAGES: [&str; 4] = ["/metrics", "/health", "/livez", "/readyz"];
 
@@ -69,7 +72,9 @@ pub fn all(endpoint: &str, metrics_endpoint: &str) -> Vec<Target> {
         ordinary: Bytes::new(),
         largest: vec![b' '; LARGEST_BYTES].into(),
     };
-    targets.extend(PAGES.iter().chain(&["/version", "/unknown"]).map(|path| page(endpoint, path)));
+    targets.extend(
+        PAGES.iter().chain(&["/version", "/console/", "/unknown"]).map(|path| page(endpoint, path)),
+    );
     targets.extend(PAGES.map(|path| page(metrics_endpoint, path)));
     targets
 }

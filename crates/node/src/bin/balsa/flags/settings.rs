@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use balsa::api::{Collector, Jwt, Thresholds};
+use balsa::api::{Collector, ConsoleMode, Jwt, Thresholds};
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     FORMAT_VERSION, ListenAddress, MemoryLimit,
@@ -109,6 +109,8 @@ pub struct Settings {
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the API is served as JSON over HTTP.
     pub has_gateway: bool,
+    /// `None` if the web console is off.
+    pub console: Option<ConsoleMode>,
     /// The allowed host names of HTTP requests; empty for all.
     pub allowed_hosts: Vec<String>,
     /// The allowed CORS origins; empty for all.
@@ -241,6 +243,11 @@ impl Settings {
             traces: traces(values)?,
             pushed_metrics: pushed_metrics(values)?,
             has_gateway: values.switch("enable-grpc-gateway")?,
+            console: match (values.switch("enable-console")?, values.switch("console-read-only")?) {
+                (false, _) => None,
+                (true, false) => Some(ConsoleMode::ReadWrite),
+                (true, true) => Some(ConsoleMode::ReadOnly),
+            },
             allowed_hosts: allowed_hosts(values),
             allowed_origins: allowed_origins(values)?,
             auth: auth(values)?,

@@ -424,6 +424,13 @@ pub const FLAGS: &[Flag] = &[
         "8589934592",
         "log bytes retained while a member catches up from a snapshot; at most 25% of the disk",
     ),
+    implemented("enable-console", Bool, "true", "serve the web console at /console"),
+    implemented(
+        "console-read-only",
+        Bool,
+        "false",
+        "hide the console's operations that change anything",
+    ),
     implemented(
         "memory-limit",
         Text,

@@ -1,0 +1,180 @@
+// Export and import of a prefix as JSON:
+//
+//   { "format": "balsa-export/1", "prefix": "app/", "revision": 12, "keys": [
+//     { "key": "app/name", "value": "shop" },
+//     { "key": "app/icon", "value_base64": "iVBORw0K" } ] }
+//
+// A prefix, key or value that is not UTF-8 is in a field with the suffix `_base64`.
+
+import { type Bytes, EMPTY, concat, fromBase64, fromText, label, toBase64, toText } from "./bytes";
+import { type Change, type KeyValue, commit, getAll, getPage } from "./store";
+import { ApiError, Code } from "./transport";
+
+const FORMAT = "balsa-export/1";
+/** The size that a request or a response should have. */
+const BATCH_BYTES = 512 << 10;
+/** etcd's default for the operations in a transaction. */
+const BATCH_KEYS = 128;
+
+export interface Entry {
+  key: Bytes;
+  value: Bytes;
+}
+
+type Progress = (done: number, total: number) => void;
+
+/** Reads all keys with a prefix at one revision. */
+export async function exportPrefix(
+  prefix: Bytes,
+  revision: number,
+  progress: Progress,
+  signal: AbortSignal,
+) {
+  // Browsers move large blobs to disk.
+  const parts: Blob[] = [];
+  for (let start = EMPTY, limit = 16, done = 0; ;) {
+    let page;
+    try {
+      page = await getPage({ prefix, start, limit, revision }, signal);
+    } catch (error) {
+      if (!isTooLarge(error) || limit === 1) throw error;
+      limit = 1;
+      continue;
+    }
+    const { kvs, count, latest } = page;
+    revision ||= latest;
+    const lines = kvs.map((kv) =>
+      JSON.stringify({ ...field("key", kv.key), ...field("value", kv.value) }),
+    );
+    parts.push(new Blob([done ? ",\n" : "", lines.join(",\n")]));
+    progress(done + kvs.length, done + count);
+    done += kvs.length;
+    if (kvs.length === count) break;
+    start = concat(kvs.at(-1)!.key, "\0" as Bytes);
+    limit = Math.ceil(Math.min(2 * limit, (limit * BATCH_BYTES) / sizeOf(kvs)));
+  }
+  const head = JSON.stringify({ format: FORMAT, ...field("prefix", prefix), revision });
+  return new Blob([head.slice(0, -1), ',"keys":[\n', ...parts, "\n]}\n"]);
+}
+
+/** Parses an export, or the output of `etcdctl get -w json`. */
+export function parseExport(text: string): { prefix: Bytes; entries: Entry[] } {
+  let file;
+  try {
+    file = JSON.parse(text);
+  } catch {
+    throw new Error("The file is not JSON.");
+  }
+  const ofEtcdctl = (kv: any) => ({ key_base64: kv?.key, value_base64: kv?.value ?? "" });
+  const items = file?.format === FORMAT ? file.keys : file?.kvs?.map?.(ofEtcdctl);
+  if (!Array.isArray(items)) {
+    throw new Error("The file is neither an export nor the output of etcdctl get -w json.");
+  }
+  const prefix = bytesOf(file, "prefix") ?? EMPTY;
+  const seen = new Set();
+  const entries = items.map((item, index) => {
+    const [key, value] = [bytesOf(item, "key"), bytesOf(item, "value")];
+    if (!key || value === undefined)
+      throw new Error(`Entry ${index + 1} lacks a valid key or value.`);
+    if (!key.startsWith(prefix)) throw new Error(`${label(key)} is outside the file's prefix.`);
+    if (seen.has(key)) throw new Error(`${label(key)} occurs twice.`);
+    seen.add(key);
+    return { key, value };
+  });
+  return { prefix, entries };
+}
+
+export interface Planned extends Entry {
+  effect: "new" | "changed" | "unchanged";
+  /** The revision of the key when it was compared. */
+  expected: number;
+}
+
+/** Compares entries with the store. */
+export async function planImport(entries: Entry[], progress: Progress, signal: AbortSignal) {
+  const plan: Planned[] = [];
+  const compare = async (batch: Entry[]) => {
+    const found = await getAll(
+      batch.map(({ key }) => key),
+      signal,
+    );
+    plan.push(...batch.map((entry, at) => planned(entry, found[at])));
+    return true;
+  };
+  await inBatches(entries, compare, progress, signal);
+  return plan;
+}
+
+function planned(entry: Entry, found: KeyValue | null): Planned {
+  const effect = !found ? "new" : found.value === entry.value ? "unchanged" : "changed";
+  return { ...entry, effect, expected: found?.revision ?? 0 };
+}
+
+/** Writes the entries in batches. Returns those that were skipped, since their key has changed. */
+export function applyImport(plan: (Entry & Change)[], progress: Progress, signal: AbortSignal) {
+  return inBatches(plan, commit, progress, signal);
+}
+
+/**
+ * Passes all entries to `run`. A batch that is too large, or for which `run` returns false, is split
+ * in halves. Returns the single entries for which it returned false.
+ */
+async function inBatches<T extends Entry>(
+  entries: T[],
+  run: (batch: T[]) => Promise<boolean>,
+  progress: Progress,
+  signal: AbortSignal,
+) {
+  const failed: T[] = [];
+  let done = 0;
+  const attempt = async (batch: T[]) => {
+    signal.throwIfAborted();
+    const isSingle = batch.length === 1;
+    const splits = (error: Error) =>
+      isTooLarge(error) && !isSingle ? false : Promise.reject(error);
+    const isDone = (isSingle || sizeOf(batch) <= BATCH_BYTES) && (await run(batch).catch(splits));
+    if (!isDone && !isSingle) {
+      await attempt(batch.slice(0, batch.length >> 1));
+      await attempt(batch.slice(batch.length >> 1));
+      return;
+    }
+    if (!isDone) failed.push(batch[0]);
+    progress((done += batch.length), entries.length);
+  };
+  for (let at = 0; at < entries.length; at += BATCH_KEYS) {
+    await attempt(entries.slice(at, at + BATCH_KEYS));
+  }
+  return failed;
+}
+
+/** Whether a request was rejected, before it had any effect, for its size or that of its response. */
+function isTooLarge(error: unknown): boolean {
+  if (!(error instanceof ApiError)) return false;
+  return (
+    /request is too large|too many operations/.test(error.message) ||
+    (error.code === Code.exhausted &&
+      /memory limit|exceeds the limit|larger than max/.test(error.message))
+  );
+}
+
+function sizeOf(entries: Entry[]) {
+  return entries.reduce((sum, { key, value }) => sum + key.length + value.length + 64, 0);
+}
+
+function field(name: string, bytes: Bytes) {
+  const text = toText(bytes);
+  return text === undefined ? { [`${name}_base64`]: toBase64(bytes) } : { [name]: text };
+}
+
+function bytesOf(object: any, name: string): Bytes | undefined {
+  const [text, encoded] = [object?.[name], object?.[`${name}_base64`]];
+  try {
+    return typeof text === "string"
+      ? fromText(text)
+      : typeof encoded === "string"
+        ? fromBase64(encoded)
+        : undefined;
+  } catch {
+    return undefined;
+  }
+}

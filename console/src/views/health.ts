@@ -1,0 +1,156 @@
+// Is the cluster healthy, and if not, what should the operator do?
+
+import { type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
+import { count, plural, size } from "../ui/format";
+
+export interface Problem {
+  tone: "warn" | "bad";
+  /** A few words for the whole cluster, if this is its worst problem. */
+  state: string;
+  title: string;
+  advice: string;
+  /** The page of the documentation with the remedy. */
+  remedy: string;
+}
+
+/** A member that is this many entries behind is not just busy. */
+const MAX_LAG = 5000;
+/** The share of the quota, and the free bytes, at which space is about to run out. */
+const QUOTA_WARNING = 0.8;
+const FREE_WARNING = 1e9;
+
+const ALARMS: Record<string, (name: string) => Omit<Problem, "tone">> = {
+  NOSPACE: (name) => ({
+    state: "Out of space",
+    title: `${name} is out of space, so the cluster rejects puts`,
+    advice:
+      "Reads and deletes still work. Compact the history, delete keys, or enlarge the disk or the quota.",
+    remedy: "operations/disk-space.md#a-full-disk",
+  }),
+  CORRUPT: (name) => ({
+    state: "Inconsistent",
+    title: `The data of ${name} differs from that of the other members`,
+    advice: "The cluster rejects writes until the member is replaced and the alarm is cleared.",
+    remedy: "operations/disk-failures.md#inconsistent-members",
+  }),
+};
+
+export function diagnose(cluster: Cluster) {
+  const voters = cluster.members.filter((member) => !member.is_learner);
+  const responding = voters.filter((member) => member.status).length;
+  const quorum = Math.floor(voters.length / 2) + 1;
+  const spare = responding - quorum;
+  const problems = cluster.members.flatMap((member) => problemsOf(member, cluster));
+  if (spare < 0) {
+    problems.unshift({
+      tone: "bad",
+      state: "No quorum",
+      title: `This member reaches only ${responding} of ${voters.length} voters, and ${quorum} are needed`,
+      advice:
+        "Nothing can be written here. Start the missing members, or repair the network. If their data is lost for good, force a new cluster from a survivor.",
+      remedy: "operations/lost-quorum.md",
+    });
+  } else if (!voters.some((member) => member.status?.role === "ROLE_LEADER")) {
+    problems.unshift({
+      tone: "bad",
+      state: "Electing a leader",
+      title: "The cluster has no leader",
+      advice:
+        "An election takes a few seconds at most. If this lasts, check the members' logs for a stalled disk or a broken network.",
+      remedy: "operations/disk-failures.md#a-stalled-disk",
+    });
+  }
+  const versions = new Set(cluster.members.flatMap((member) => member.status?.version ?? []));
+  if (versions.size > 1) {
+    problems.push({
+      tone: "warn",
+      state: "Upgrading",
+      title: `The members run different versions: ${[...versions].join(", ")}`,
+      advice: "Finish the upgrade, one member at a time.",
+      remedy: "upgrades.md",
+    });
+  }
+  problems.sort((a, b) => Number(b.tone === "bad") - Number(a.tone === "bad"));
+  const tolerance =
+    spare > 0
+      ? `The cluster survives the loss of ${plural(spare, "member")}.`
+      : voters.length === 1
+        ? "With a single voter, the cluster is down whenever that member is."
+        : "If another voter fails, the cluster loses its quorum.";
+  return {
+    tone: problems[0]?.tone ?? ("good" as const),
+    title: problems[0]?.state ?? "Healthy",
+    summary: `${responding} of ${plural(voters.length, "voter")} ${responding === 1 ? "responds" : "respond"}. ${spare < 0 ? "" : tolerance}`,
+    problems,
+  };
+}
+
+function problemsOf(member: Member, cluster: Cluster): Problem[] {
+  const [name, { status, alarms = [] }] = [nameOf(member), member];
+  const unknown = {
+    state: "Alarm",
+    title: `${name} has an unknown alarm`,
+    advice: "Clear it under Members.",
+    remedy: "operations/README.md",
+  };
+  const problems = alarms.map((alarm): Problem => ({
+    tone: "bad",
+    ...(ALARMS[alarm]?.(name) ?? unknown),
+  }));
+  const warn = (state: string, title: string, advice: string, remedy: string) =>
+    problems.push({
+      tone: "warn",
+      state,
+      title: `${name} ${title}`,
+      advice,
+      remedy: `operations/${remedy}`,
+    });
+  if (!status) {
+    if (member.name)
+      warn(
+        "Degraded",
+        "does not respond",
+        "Start it again. If its disk is lost, replace the member.",
+        "members.md#replace-a-member",
+      );
+    else
+      warn(
+        "Degraded",
+        "was added, but has never started",
+        "Start it, or remove it again.",
+        "members.md#add-a-member",
+      );
+    return problems;
+  }
+  const [lag, used, quota] = [
+    lagOf(status, cluster),
+    int(status.state_bytes),
+    int(status.quota_bytes),
+  ];
+  if (lag > MAX_LAG) {
+    warn(
+      "Degraded",
+      `is ${count(lag)} entries behind`,
+      "That is normal while it catches up after a start. Otherwise its disk may be slow.",
+      "disk-failures.md#a-stalled-disk",
+    );
+  }
+  if (alarms.includes("NOSPACE")) return problems;
+  if (quota && used > QUOTA_WARNING * quota) {
+    warn(
+      "Low on space",
+      `uses ${size(used)} of its quota of ${size(quota)}`,
+      "Compact the history, or raise the quota.",
+      "disk-space.md#set-a-quota",
+    );
+  }
+  if (status.free_disk_bytes && int(status.free_disk_bytes) < FREE_WARNING) {
+    warn(
+      "Low on space",
+      `has only ${size(int(status.free_disk_bytes))} of free disk space`,
+      "Compact the history, or enlarge the disk.",
+      "disk-space.md#compact-the-history",
+    );
+  }
+  return problems;
+}

@@ -1,0 +1,139 @@
+//! The files of Balsa's web console, and their HTTP responses.
+//!
+//! The console is a client of the JSON API, written in TypeScript (`console/` in the repository).
+//! `make console` bundles it, and this crate embeds the bundle. Members and `kvctl console` serve it
+//! under `/console/`. Without a bundle, that page says how to build it.
+//!
+//! ```
+//! use console::Mode;
+//!
+//! let request = http::Request::get("/console").body(()).unwrap();
+//! let response = console::respond(request.method(), request.uri().path(), Mode::ReadOnly);
+//! assert_eq!(response.headers()["location"], "console/");
+//! ```
+
+use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
+
+/// The path of the console. Its files are below it.
+pub const PATH: &str = "/console";
+
+/// Whether the console offers operations that change anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// It does, after the user has turned on editing.
+    ReadWrite,
+    /// It does not. This prevents mistakes; only permissions restrict what the API accepts.
+    ReadOnly,
+}
+
+/// `index.html`, and compressed files (`NAME.gz`) whose names have a hash of their content.
+type Bundle = &'static [(&'static str, &'static [u8])];
+
+const BUNDLE: Bundle = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+
+/// Keys and values are hostile input. So the page may run only the bundle's scripts, may not turn
+/// strings into markup, may contact only its own origin, and may not be framed.
+const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'",
+    ),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    (header::X_FRAME_OPTIONS, "DENY"),
+];
+
+const NOT_BUILT: &str = "This binary was built without the web console.
+
+To add it, install Node.js 20 or later with npm, and build again with `make run` or `make build`.
+`kvctl console` also serves the console, if kvctl was built with it.
+";
+
+/// Whether this build includes the console.
+pub fn is_built() -> bool {
+    !BUNDLE.is_empty()
+}
+
+/// Responds to a request for [`PATH`] or a path below it.
+pub fn respond(method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
+    let mut response = respond_from(BUNDLE, method, path, mode);
+    let headers = SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));
+    response.headers_mut().extend(headers);
+    response
+}
+
+fn respond_from(bundle: Bundle, method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
+    let file = |name: &str| bundle.iter().find(|file| file.0 == name).map(|file| file.1);
+    let head = Response::builder();
+    let text = |status, text: &'static str| {
+        let head = Response::builder().status(status);
+        head.header(header::CONTENT_TYPE, "text/plain; charset=utf-8").body(text.into())
+    };
+    let response = match path.strip_prefix("/console/") {
+        _ if method != Method::GET && method != Method::HEAD => {
+            text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
+        }
+        // All URLs are relative, so that a reverse proxy may add a prefix.
+        None => head.status(StatusCode::FOUND).header(header::LOCATION, "console/").body("".into()),
+        Some("") => match file("index.html") {
+            None => text(StatusCode::NOT_IMPLEMENTED, NOT_BUILT),
+            Some(page) => {
+                let mode = if mode == Mode::ReadOnly { "read-only" } else { "read-write" };
+                head.header(header::CONTENT_TYPE, "text/html; charset=utf-8")
+                    .header(header::CACHE_CONTROL, "no-cache")
+                    .body(String::from_utf8_lossy(page).replace("{{mode}}", mode).into())
+            }
+        },
+        Some(name) => match file(&format!("{name}.gz")) {
+            None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+            // Every browser accepts gzip.
+            Some(content) => head
+                .header(header::CONTENT_TYPE, content_type(name))
+                .header(header::CONTENT_ENCODING, "gzip")
+                .header(header::CACHE_CONTROL, "max-age=31536000, immutable")
+                .body(content.into()),
+        },
+    };
+    response.expect("the headers are constants")
+}
+
+fn content_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/plain; charset=utf-8",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILES: Bundle = &[("index.html", b"<body data-mode={{mode}}>"), ("a-1.js.gz", b"zip")];
+
+    fn get(bundle: Bundle, path: &str) -> Response<Bytes> {
+        respond_from(bundle, &Method::GET, path, Mode::ReadOnly)
+    }
+
+    #[test]
+    fn the_page_has_the_mode_and_other_files_are_compressed() {
+        assert_eq!(get(FILES, "/console/").body(), "<body data-mode=read-only>");
+        let script = get(FILES, "/console/a-1.js");
+        assert_eq!(script.body(), "zip");
+        assert_eq!(script.headers()[header::CONTENT_ENCODING], "gzip");
+        for path in ["/console/index.html", "/console/a-1.js.gz", "/console/../a-1.js"] {
+            assert_eq!(get(FILES, path).status(), StatusCode::NOT_FOUND, "{path}");
+        }
+    }
+
+    #[test]
+    fn without_a_bundle_the_page_says_how_to_build_it() {
+        let response = get(&[], "/console/");
+        assert_eq!(response.status(), StatusCode::NOT_IMPLEMENTED);
+        assert!(String::from_utf8_lossy(response.body()).contains("install Node.js"));
+    }
+}
