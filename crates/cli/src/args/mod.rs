@@ -5,6 +5,7 @@
 //! are bytes, regardless of the locale.
 
 mod auth;
+mod browse;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use crate::go::{
 };
 
 pub use auth::{AuthCommand, RoleCommand, UserCommand};
+pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.
 #[derive(Debug, Parser)]
@@ -137,6 +139,12 @@ pub enum Command {
     Get(GetArgs),
     /// Deletes a key or a range of keys.
     Del(DelArgs),
+    /// Lists one level of the key tree.
+    Ls(LsArgs),
+    /// Searches keys and values for a substring, on the server.
+    Find(FindArgs),
+    /// Lists the versions of a key, newest first.
+    History(HistoryArgs),
     /// Reads a transaction from standard input and commits it.
     Txn(TxnArgs),
     /// Prints the changes of a key or a range of keys, as they happen.
@@ -191,6 +199,8 @@ pub enum Command {
     Check(CheckArgs),
     /// Shows member activity, and which key prefixes take the most space and writes.
     Top(TopArgs),
+    /// Serves the web console on this machine, with the certificates and the user of kvctl.
+    Console(ConsoleArgs),
     /// Prints the client and API versions.
     Version(VersionArgs),
     /// Any other word, which may abbreviate a command.

@@ -4,7 +4,9 @@
 //! tools report the same error first.
 
 mod auth;
+mod browse;
 mod check;
+mod console;
 mod del;
 mod elect;
 mod endpoint;
@@ -28,6 +30,7 @@ use std::os::unix::ffi::OsStrExt;
 use bytes::Bytes;
 use clap::CommandFactory;
 use clap_complete::{Shell, generate};
+use tonic::{Code, Status};
 
 use crate::args::{Args, Command, CompletionArgs};
 use crate::connection::BoxFuture;
@@ -52,6 +55,9 @@ pub fn run(args: Args) -> Result<(), Failure> {
         Some(Command::Put(ref args)) => Box::pin(put::run(globals, args)),
         Some(Command::Get(ref args)) => Box::pin(get::run(globals, args)),
         Some(Command::Del(ref args)) => Box::pin(del::run(globals, args)),
+        Some(Command::Ls(ref args)) => Box::pin(browse::run_ls(globals, args)),
+        Some(Command::Find(ref args)) => Box::pin(browse::run_find(globals, args)),
+        Some(Command::History(ref args)) => Box::pin(browse::run_history(globals, args)),
         Some(Command::Txn(ref args)) => Box::pin(txn::run(globals, args)),
         Some(Command::Watch(ref args)) => Box::pin(watch::run(globals, args)),
         Some(Command::Lease(args)) => Box::pin(lease::run(globals, args)),
@@ -73,6 +79,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
         Some(Command::MakeMirror(ref args)) => Box::pin(make_mirror::run(globals, args)),
         Some(Command::Check(args)) => Box::pin(check::run(globals, args)),
         Some(Command::Top(ref args)) => Box::pin(top::run(globals, args)),
+        Some(Command::Console(ref args)) => Box::pin(console::run(globals, args)),
         Some(Command::Version(_)) => return run_version(),
         Some(Command::Other(words)) => return Err(usage::unknown_command(&words)),
         None => return print_help(&[], &[]),
@@ -141,6 +148,17 @@ fn print_help(path: &[&str], unknown: &[OsString]) -> Result<(), Failure> {
 
 fn print_response(response: &Response, output: Output) -> Result<(), Failure> {
     terminal::print(&response.render(output)?)
+}
+
+/// The failure of a call to Balsa's own service.
+fn monitor_failure(status: Status) -> Failure {
+    match status.code() {
+        Code::Unimplemented => {
+            Failure::new(Exit::Error, "the server is not Balsa, or is an older version")
+                .with_hint("`kvctl endpoint status` shows the state of any server")
+        }
+        _ => status.into(),
+    }
 }
 
 fn bad_arguments(message: &str) -> Failure {

@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use prost::Message;
+use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::etcdserverpb::AuthenticateRequest;
 use proto::etcdserverpb::auth_client::AuthClient;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -135,6 +136,11 @@ impl Connection {
         MaintenanceClient::new(self.clone())
     }
 
+    /// A client of Balsa's Monitor service, with the configured limit on response size.
+    pub fn monitor(&self) -> MonitorClient<Connection> {
+        MonitorClient::new(self.clone()).max_decoding_message_size(self.max_response_bytes)
+    }
+
     /// Rejects an oversized request before it is sent.
     ///
     /// # Errors
@@ -208,6 +214,11 @@ pub async fn fetch_page(settings: &Settings, endpoint: &str, path: &str) -> Resu
     let target = Target::new(endpoint, settings).map_err(|failure| failure.message().to_owned())?;
     let page = timeout(settings.command_timeout, target.fetch_page(path)).await;
     page.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+}
+
+/// Whether an error message means that the token has expired or is missing.
+pub fn is_login_error(message: &str) -> bool {
+    LOGIN_ERRORS.iter().any(|known| message.ends_with(known))
 }
 
 /// Adds the previous failure as a hint.
@@ -407,7 +418,7 @@ impl Servers {
 
     /// Whether reconnecting and logging in again may fix the error.
     fn needs_login(&self, error: &str) -> bool {
-        self.settings.user.is_some() && LOGIN_ERRORS.iter().any(|known| error.ends_with(known))
+        self.settings.user.is_some() && is_login_error(error)
     }
 
     /// Drops the connection. The next one goes to another server if possible.

@@ -427,3 +427,35 @@ fn each_shell_gets_a_completion_script() {
         assert!(script.stdout.contains("compaction"), "{shell}");
     }
 }
+
+/// Only Balsa has these commands.
+#[cfg(not(feature = "etcd-tests"))]
+#[test]
+fn keys_are_listed_searched_and_shown_with_their_history() {
+    let host = address();
+    let _node = Node::start(&host);
+    let stdout = |line: &str| {
+        let run = run(&[endpoint(&host)], line);
+        assert_eq!(run.code, Some(0), "{line}: {}", run.stderr);
+        run.stdout
+    };
+    for line in ["put app/db/host Alpha", "put app/db/port 5432", "put app/name one"] {
+        stdout(line);
+    }
+    for line in ["put app/name two", "del app/name", "put app/name \x1b[2J", "put zoo alpha"] {
+        stdout(line);
+    }
+    assert_eq!(stdout("ls"), "app/\nzoo\n");
+    assert_eq!(stdout("ls app -l"), "       2 keys  app/db/\n          4 B  app/name\n");
+    assert_eq!(stdout("ls app/ --rev 6"), "app/db/\n");
+    assert_eq!(stdout("ls --limit 1 -w json"), "{\"key\":\"YXBwLw==\",\"keys\":3}\n");
+    assert_eq!(stdout("find db/"), "app/db/host\napp/db/port\n");
+    assert_eq!(stdout("find alpha --values"), "zoo\talpha\n");
+    assert_eq!(stdout("find alpha app --values -i"), "app/db/host\tAlpha\n");
+    let history = "revision 7\tversion 1\t4 B\t\"\\x1b[2J\"\nrevision 6\tdeleted\n\
+                   revision 5\tversion 2\t3 B\ttwo\n";
+    assert_eq!(stdout("history app/name --values --limit 3"), history);
+    stdout("compaction 5");
+    assert_eq!(stdout("history app/name --values"), history);
+    assert!(run(&[endpoint(&host)], "ls --rev 2").stderr.contains("has been compacted"));
+}

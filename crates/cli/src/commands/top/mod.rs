@@ -11,7 +11,6 @@ mod view;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::balsa::monitor::v1::{
     ClientLoad, MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
 };
@@ -20,8 +19,8 @@ use ratatui::{DefaultTerminal, crossterm};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::{Code, Status};
 
+use super::monitor_failure;
 use super::process::ShutdownSignals;
 use crate::args::{Globals, TopArgs};
 use crate::connection::{RequestKind, Servers};
@@ -68,22 +67,13 @@ struct Sample {
 /// Polls a server once.
 async fn fetch_sample(servers: &mut Servers, depth: u32) -> Result<Sample, Failure> {
     let fetched = servers.request(RequestKind::Read, async |connection| {
-        let mut client = MonitorClient::new(connection);
-        let members = client.members(MembersRequest {}).await.map_err(to_failure)?.into_inner();
-        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(to_failure)?;
+        let mut client = connection.monitor();
+        let members =
+            client.members(MembersRequest {}).await.map_err(monitor_failure)?.into_inner();
+        let prefixes = client.prefixes(PrefixesRequest { depth }).await.map_err(monitor_failure)?;
         Ok(Sample { members, prefixes: prefixes.into_inner() })
     });
     fetched.await
-}
-
-fn to_failure(status: Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => {
-            Failure::new(Exit::Error, "the server is not Balsa, or is an older version")
-                .with_hint("`kvctl endpoint status` shows the state of any server")
-        }
-        _ => status.into(),
-    }
 }
 
 /// Prints the view after one interval.

@@ -1,0 +1,233 @@
+//! `ls`, `find` and `history`: browse the keys, with the same calls as the web console.
+//!
+//! Each page is a separate request with its own timeout, and is printed when it arrives. With `-w
+//! json`, each result is an object on its own line, with keys and values in base64.
+
+use std::ffi::OsString;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
+use proto::etcdserverpb::RangeRequest;
+use serde_json::{Value, json};
+use tonic::{Response, Status};
+
+use super::{bytes, is_serializable, monitor_failure};
+use crate::args::{FindArgs, Globals, HistoryArgs, LsArgs, ReadArgs};
+use crate::connection::{Connection, RequestKind, Servers};
+use crate::failure::{Failure, Retry};
+use crate::go::{format_size, quote};
+use crate::print::{Format, unsupported};
+use crate::settings::Settings;
+use crate::terminal::{self, Progress};
+
+/// The number of results that one request asks for.
+const PAGE_SIZE: usize = 1000;
+
+/// Prints one level of the key tree.
+pub async fn run_ls(globals: &Globals, args: &LsArgs) -> Result<(), Failure> {
+    let mut pages = Pages::new(globals, &args.read)?;
+    let mut request = ListRequest {
+        prefix: optional(&args.prefix),
+        revision: args.read.rev,
+        serializable: pages.is_serializable,
+        ..ListRequest::default()
+    };
+    loop {
+        request.limit = pages.size();
+        let page = pages.fetch(async |server| server.monitor().list(request.clone()).await).await?;
+        // `ls app` lists `app/`, unless other names begin with `app` too.
+        if let [only] = &page.children[..]
+            && request.start.is_empty()
+            && only.keys == page.keys
+            && only.key.strip_suffix(b"/") == Some(&request.prefix)
+            && request.prefix.last().is_some_and(|last| *last != b'/')
+        {
+            request.prefix = only.key.clone();
+            continue;
+        }
+        for child in page.children {
+            let (size, mut fields) = match child.version {
+                Some(version) => (format_size(version.value_bytes), version_fields(version)),
+                None if child.keys == 1 => ("1 key".to_owned(), json!({ "keys": 1 })),
+                None => (format!("{} keys", child.keys), json!({ "keys": child.keys })),
+            };
+            fields["key"] = base64(&child.key);
+            let key = pages.display(&child.key);
+            pages.print(if args.long { format!("{size:>13}  {key}") } else { key }, fields)?;
+        }
+        if pages.is_done(!page.next.is_empty()) {
+            return Ok(());
+        }
+        request.start = page.next;
+    }
+}
+
+/// Prints the keys that match.
+pub async fn run_find(globals: &Globals, args: &FindArgs) -> Result<(), Failure> {
+    let mut pages = Pages::new(globals, &args.read)?;
+    let mut request = SearchRequest {
+        prefix: optional(&args.prefix),
+        text: bytes(&args.text),
+        in_values: args.values,
+        ignore_case: args.ignore_case,
+        revision: args.read.rev,
+        serializable: pages.is_serializable,
+        ..SearchRequest::default()
+    };
+    let (mut progress, mut examined) = (Progress::new(), 0);
+    loop {
+        request.limit = pages.size();
+        let step = pages.fetch(async |server| server.monitor().search(request.clone()).await);
+        let step = step.await?;
+        for found in step.matches {
+            // This erases the bar.
+            progress = Progress::new();
+            let mut fields = version_fields(found.version.unwrap_or_default());
+            fields["key"] = base64(&found.key);
+            let mut line = pages.display(&found.key);
+            if !found.excerpt.is_empty() {
+                fields["excerpt"] = base64(&found.excerpt);
+                line = format!("{line}\t{}", pages.display(&found.excerpt));
+            }
+            pages.print(line, fields)?;
+        }
+        if pages.is_done(!step.next.is_empty()) {
+            return Ok(());
+        }
+        examined += step.examined;
+        progress.show(examined as f64 / (examined + step.remaining).max(1) as f64);
+        request.start = step.next;
+    }
+}
+
+/// Prints the versions of a key, newest first.
+pub async fn run_history(globals: &Globals, args: &HistoryArgs) -> Result<(), Failure> {
+    let mut pages = Pages::new(globals, &args.read)?;
+    let (key, serializable) = (bytes(&args.key), pages.is_serializable);
+    let mut request = HistoryRequest { key, limit: 0, revision: args.read.rev, serializable };
+    loop {
+        request.limit = pages.size();
+        let page = pages.fetch(async |server| server.monitor().history(request.clone()).await);
+        let page = page.await?;
+        for version in &page.versions {
+            let Version { mod_revision, version: number, value_bytes, .. } = *version;
+            let mut fields = version_fields(*version);
+            let mut line = match number {
+                0 => format!("revision {mod_revision}\tdeleted"),
+                _ => format!(
+                    "revision {mod_revision}\tversion {number}\t{}",
+                    format_size(value_bytes)
+                ),
+            };
+            if args.values && number > 0 {
+                let (key, revision) = (request.key.clone(), mod_revision.max(page.oldest_revision));
+                let get = RangeRequest { key, revision, serializable, ..RangeRequest::default() };
+                let mut found =
+                    pages.fetch(async |server| server.kv().range(get.clone()).await).await?;
+                let value = found.kvs.pop().unwrap_or_default().value;
+                fields["value"] = base64(&value);
+                line = format!("{line}\t{}", pages.display(&value));
+            }
+            pages.print(line, fields)?;
+        }
+        match page.versions.last() {
+            None => {
+                terminal::print_note("the key never existed, or its history has been compacted")
+            }
+            Some(oldest) if page.next == 0 && oldest.version != 1 => {
+                terminal::print_note("older versions have been compacted");
+            }
+            Some(_) => {}
+        }
+        if pages.is_done(page.next != 0) {
+            return Ok(());
+        }
+        request.revision = page.next;
+    }
+}
+
+/// Fetches and prints pages of results, up to `--limit`.
+struct Pages {
+    servers: Servers,
+    is_serializable: bool,
+    is_json: bool,
+    is_hex: bool,
+    /// How many more results may be printed.
+    left: usize,
+}
+
+impl Pages {
+    fn new(globals: &Globals, args: &ReadArgs) -> Result<Pages, Failure> {
+        let is_serializable = is_serializable(&args.consistency)?;
+        let settings = Settings::resolve(globals)?;
+        let is_json = match settings.output.format {
+            Format::Simple => false,
+            Format::Json => true,
+            Format::Table => return Err(unsupported("table")),
+            Format::Fields => return Err(unsupported("fields")),
+            Format::Protobuf => return Err(unsupported("protobuf")),
+        };
+        let servers = Servers::new(&settings, &settings.endpoints)?;
+        let left = if args.limit == 0 { usize::MAX } else { args.limit };
+        Ok(Pages { servers, is_serializable, is_json, is_hex: settings.output.hex, left })
+    }
+
+    fn is_done(&self, has_next_page: bool) -> bool {
+        if has_next_page && self.left == 0 {
+            terminal::print_note("stopped at --limit; there may be more");
+        }
+        !has_next_page || self.left == 0
+    }
+
+    fn size(&self) -> u32 {
+        self.left.min(PAGE_SIZE) as u32
+    }
+
+    async fn fetch<T>(
+        &mut self,
+        call: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        let send = async |server| call(server).await.map_err(monitor_failure);
+        match self.servers.request(RequestKind::Read, send).await {
+            Ok(response) => Ok(response.into_inner()),
+            Err(failure) if failure.retry != Retry::Never && !self.is_serializable => {
+                let hint = failure.hint.iter().map(|hint| format!("{hint}. ")).collect::<String>();
+                Err(failure.with_hint(hint + "Without a quorum, --consistency s still works"))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// The bytes as they are if they are printable, or else quoted. So a result takes one line, and
+    /// cannot send escape sequences to the terminal.
+    fn display(&self, bytes: &[u8]) -> String {
+        match str::from_utf8(bytes) {
+            _ if self.is_hex => bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
+            Ok(text) if !text.starts_with('"') && !text.contains(char::is_control) => {
+                text.to_owned()
+            }
+            _ => quote(bytes),
+        }
+    }
+
+    fn print(&mut self, line: String, fields: Value) -> Result<(), Failure> {
+        self.left = self.left.saturating_sub(1);
+        let line = if self.is_json { fields.to_string() } else { line };
+        terminal::print((line + "\n").as_bytes())
+    }
+}
+
+fn version_fields(version: Version) -> Value {
+    let Version { mod_revision, version, lease, value_bytes } = version;
+    json!({ "mod_revision": mod_revision, "version": version, "lease": lease, "value_bytes": value_bytes })
+}
+
+fn base64(bytes: &[u8]) -> Value {
+    BASE64_STANDARD.encode(bytes).into()
+}
+
+fn optional(word: &Option<OsString>) -> Bytes {
+    word.as_deref().map(bytes).unwrap_or_default()
+}

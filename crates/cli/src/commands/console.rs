@@ -1,0 +1,334 @@
+//! `console`: serves the web console on loopback, and forwards its calls to the cluster.
+//!
+//! ```text
+//!   browser ── JSON over HTTP, with the key ──▶ kvctl ── gRPC, with its certificate ──▶ a member
+//! ```
+//!
+//! The calls become gRPC here, because a member's JSON gateway ignores the user in a certificate.
+//! So the console also works with members that have no gateway or no console.
+//!
+//! Every web page and every local user can connect to the port, and kvctl's certificate may allow
+//! everything. So each call must carry a random key in a header. The key is printed once, in the
+//! fragment of the URL. It is no cookie, which browsers would send to all ports of this host, and
+//! kvctl starts no browser, whose command line other users could read.
+//!
+//! The browser never gets a token, or asks for a password. A tab that stays open would send them to
+//! whoever listens on the port next.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use bytes::Bytes;
+use console::Mode;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::http::{Method, Request, Response, StatusCode, header};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use prost::Message as _;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
+use proto::balsa::monitor::v1::MembersRequest;
+use proto::gateway::{GATEWAY_ROUTES, http_status};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Mutex;
+use tokio::task::{LocalSet, spawn_local};
+use tokio_stream::StreamExt as _;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Code, Status, Streaming};
+
+use super::monitor_failure;
+use super::process::ShutdownSignals;
+use crate::args::{ConsoleArgs, Globals};
+use crate::connection::{Connection, RequestKind, Servers, is_login_error, run_request};
+use crate::failure::{Exit, Failure};
+use crate::settings::Settings;
+use crate::terminal;
+
+/// The header that carries the key.
+const KEY_HEADER: &str = "balsa-console-key";
+
+/// The methods that change no data. They are retried on another member, and `--read-only` allows
+/// only these.
+const READS: &[&str] = &[
+    "Range",
+    "Watch",
+    "LeaseLeases",
+    "LeaseTimeToLive",
+    "Snapshot",
+    "UserList",
+    "UserGet",
+    "RoleList",
+    "RoleGet",
+    "Members",
+    "Prefixes",
+    "List",
+    "Search",
+    "History",
+];
+
+/// The backoff after a connection could not be accepted, usually for lack of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+/// Serves the console until a signal arrives.
+///
+/// # Errors
+/// This build has no console, no member responds, or the port is in use.
+pub async fn run(globals: &Globals, args: &ConsoleArgs) -> Result<(), Failure> {
+    let settings = Settings::resolve(globals)?;
+    if !console::is_built() {
+        return Err(Failure::new(Exit::Error, "this kvctl was built without the web console")
+            .with_hint("install Node.js 20 or later with npm, and run `make build` again"));
+    }
+    // Report a wrong address or certificate here, not in the browser.
+    run_request(&settings, &settings.endpoints, RequestKind::Read, async |server| {
+        server.monitor().members(MembersRequest {}).await.map_err(monitor_failure)
+    })
+    .await?;
+    let cannot_listen = |error: io::Error| {
+        Failure::new(Exit::Error, format!("cannot listen on 127.0.0.1:{}: {error}", args.port))
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
+    let listener = listener.map_err(cannot_listen)?;
+    let address = listener.local_addr().map_err(cannot_listen)?;
+    let proxy = Rc::new(Proxy::new(settings, args.read_only)?);
+    let mut signals = ShutdownSignals::receive()?;
+    terminal::print(format!("http://{address}/console/#key={}\n", proxy.key).as_bytes())?;
+    terminal::print_note(
+        "open this link, and keep it private: it grants kvctl's access. Ctrl-C stops",
+    );
+    let accept = async {
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => drop(spawn_local(Rc::clone(&proxy).serve(socket))),
+                Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
+            }
+        }
+    };
+    let tasks = LocalSet::new();
+    tokio::select! {
+        () = tasks.run_until(accept) => {}
+        _ = signals.next() => {}
+    }
+    Ok(())
+}
+
+struct Proxy {
+    settings: Settings,
+    mode: Mode,
+    key: String,
+    descriptors: DescriptorPool,
+}
+
+impl Proxy {
+    fn new(settings: Settings, is_read_only: bool) -> Result<Proxy, Failure> {
+        let mut key = [0; 16];
+        aws_lc_rs::rand::fill(&mut key)
+            .map_err(|_| Failure::new(Exit::Error, "cannot generate a random key"))?;
+        Ok(Proxy {
+            settings,
+            mode: if is_read_only { Mode::ReadOnly } else { Mode::ReadWrite },
+            key: format!("{:032x}", u128::from_be_bytes(key)),
+            descriptors: DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)
+                .expect("decode the built-in descriptors"),
+        })
+    }
+
+    /// Serves a browser's connection. It gets its own connection to the cluster at its first call.
+    async fn serve(self: Rc<Proxy>, socket: TcpStream) {
+        let servers = Servers::new(&self.settings, &self.settings.endpoints);
+        let servers = Mutex::new(servers.expect("the endpoints were parsed at the start"));
+        let service = service_fn(|request: Request<Incoming>| async {
+            if let Some(page) = self.page(&request) {
+                return Ok::<_, Infallible>(page.map(whole));
+            }
+            let response = self.forward(&mut *servers.lock().await, request).await;
+            Ok(response.unwrap_or_else(|status| {
+                json_response(http_status(status.code()), whole(error_json(&status).to_string()))
+            }))
+        });
+        let _ = socket.set_nodelay(true);
+        // The timer closes connections that send no request. Browsers cause errors all the time.
+        let mut server = http1::Builder::new();
+        let _ =
+            server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service).await;
+    }
+
+    /// The console's files. They are no secret, so they need no key.
+    fn page(&self, request: &Request<Incoming>) -> Option<Response<Bytes>> {
+        let path = request.uri().path();
+        (path == "/" || path.starts_with(console::PATH))
+            .then(|| console::respond(request.method(), path, self.mode))
+    }
+
+    /// Forwards a call, and returns the response that a member's gateway would send.
+    async fn forward(
+        &self,
+        servers: &mut Servers,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let key = head.headers.get(KEY_HEADER).map_or(&[][..], |key| key.as_bytes());
+        // The page recognizes this message.
+        verify_slices_are_equal(key, self.key.as_bytes()).map_err(|_| {
+            Status::permission_denied("kvctl: open the link that `kvctl console` printed")
+        })?;
+        let method = self.method(head.uri.path()).filter(|_| head.method == Method::POST);
+        let method = method.ok_or_else(|| Status::not_found("Not Found"))?;
+        let kind = match READS.contains(&method.name()) {
+            true => RequestKind::Read,
+            false if self.mode == Mode::ReadWrite => RequestKind::Write,
+            false => {
+                return Err(Status::failed_precondition("kvctl console runs with --read-only"));
+            }
+        };
+        // JSON is longer than the message that it encodes.
+        let body = Limited::new(body, self.settings.max_request_bytes.saturating_mul(2));
+        let json = body.collect().await.map_err(invalid)?.to_bytes();
+        let mut json = serde_json::Deserializer::from_slice(&json);
+        let message = DynamicMessage::deserialize(method.input(), &mut json).map_err(invalid)?;
+        let mut metadata = MetadataMap::new();
+        if head.headers.contains_key("grpc-metadata-hasleader") {
+            metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+
+        let (first, rest) = call(servers, kind, &method, &message, &metadata).await?;
+        if !method.is_server_streaming() {
+            let first = first.ok_or_else(|| Status::internal("no response"))?;
+            return Ok(json_response(StatusCode::OK, whole(to_json(&first))));
+        }
+        let lines = tokio_stream::iter(first.map(Ok)).chain(rest).map(|message| {
+            Ok(Frame::data(Bytes::from(match message {
+                Ok(message) => format!("{{\"result\":{}}}\n", to_json(&message)),
+                Err(status) => format!("{}\n", json!({ "error": error_json(&status) })),
+            })))
+        });
+        Ok(json_response(StatusCode::OK, StreamBody::new(lines).boxed_unsync()))
+    }
+
+    fn method(&self, path: &str) -> Option<MethodDescriptor> {
+        let (_, name) = GATEWAY_ROUTES.iter().find(|(route, _)| *route == path)?;
+        let (service, name) = name.split_once('/')?;
+        self.descriptors.get_service_by_name(service)?.methods().find(|it| it.name() == name)
+    }
+}
+
+/// Calls a method with one request, and waits for the first response. Returns it with the rest.
+async fn call(
+    servers: &mut Servers,
+    kind: RequestKind,
+    method: &MethodDescriptor,
+    message: &DynamicMessage,
+    metadata: &MetadataMap,
+) -> Result<(Option<DynamicMessage>, Streaming<DynamicMessage>), Status> {
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let attempt = async |server: Connection| {
+        let mut grpc = Grpc::new(server).max_decoding_message_size(usize::MAX);
+        grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        let request =
+            tonic::Request::from_parts(metadata.clone(), Default::default(), message.clone());
+        let path = path.parse().expect("method names are valid in a path");
+        let response = grpc.server_streaming(request, path, DynamicCodec(method.output())).await;
+        let mut messages = response?.into_inner();
+        Ok((messages.message().await?, messages))
+    };
+    // A member's own error goes to the page unchanged.
+    let rejection = RefCell::new(None);
+    let send = async |server| {
+        attempt(server).await.map_err(|status: Status| {
+            let is_from_member = std::error::Error::source(&status).is_none();
+            rejection.replace(is_from_member.then(|| status.clone()));
+            Failure::from(status)
+        })
+    };
+    let response = match method.name() {
+        // A backup begins after a pass over all keys, so the command timeout must not apply.
+        "Snapshot" => match servers.request(kind, async |server| Ok(server)).await {
+            Ok(server) => send(server).await,
+            Err(failure) => Err(failure),
+        },
+        _ => servers.request(kind, send).await,
+    };
+    response.map_err(|failure| {
+        if is_login_error(failure.message()) {
+            return Status::unknown("kvctl must log in: start `kvctl console` again with --user");
+        }
+        let why = failure.hint.as_deref().unwrap_or(failure.message());
+        rejection.take().unwrap_or_else(|| Status::new(Code::Unavailable, why))
+    })
+}
+
+fn to_json(message: &DynamicMessage) -> String {
+    let mut json = serde_json::Serializer::new(Vec::new());
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    message.serialize_with_options(&mut json, &options).expect("serialize a message to memory");
+    String::from_utf8(json.into_inner()).expect("JSON is UTF-8")
+}
+
+fn error_json(status: &Status) -> serde_json::Value {
+    json!({ "code": status.code() as i32, "message": status.message() })
+}
+
+fn invalid(error: impl ToString) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn whole(content: impl Into<Bytes>) -> Body {
+    Full::new(content.into()).boxed_unsync()
+}
+
+fn json_response(status: StatusCode, body: Body) -> Response<Body> {
+    let head = Response::builder().status(status).header(header::CONTENT_TYPE, "application/json");
+    head.body(body).expect("the header is a constant")
+}
+
+/// Encodes any message, and decodes messages of one type.
+#[derive(Clone)]
+struct DynamicCodec(MessageDescriptor);
+
+impl Codec for DynamicCodec {
+    type Encode = DynamicMessage;
+    type Decode = DynamicMessage;
+    type Encoder = DynamicCodec;
+    type Decoder = DynamicCodec;
+
+    fn encoder(&mut self) -> DynamicCodec {
+        self.clone()
+    }
+
+    fn decoder(&mut self) -> DynamicCodec {
+        self.clone()
+    }
+}
+
+impl Encoder for DynamicCodec {
+    type Item = DynamicMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: DynamicMessage, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.encode(out).map_err(invalid)
+    }
+}
+
+impl Decoder for DynamicCodec {
+    type Item = DynamicMessage;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
+        let message = DynamicMessage::decode(self.0.clone(), bytes);
+        message.map(Some).map_err(|error| Status::internal(format!("invalid response: {error}")))
+    }
+}
