@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use crate::demo;
 use crate::flags::DevSettings;
 use crate::serve::{EXIT_FAILURE, READY};
 
@@ -91,6 +92,10 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
             cluster.0.push(Node::start(settings, index)?);
         }
         cluster.wait_until_it_serves().await?;
+        if settings.is_demo {
+            let members: Vec<_> = cluster.0.iter().map(|node| node.client).collect();
+            demo::start(&members).await.map_err(system("cannot write the sample data"))?;
+        }
         print!("{}", cluster.describe());
         cluster.watch().await;
         Err(DevError::AllEnded)
@@ -166,7 +171,9 @@ impl Cluster {
         }
         let endpoints: Vec<String> = self.0.iter().map(|node| node.client.to_string()).collect();
         text.push_str(&format!(
-            "\nTry:\n\n  kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.\n",
+            "\nOpen the console at http://{}/console, or try:\n\n  \
+             kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.\n",
+            endpoints[0],
             endpoints.join(",")
         ));
         text
@@ -406,7 +413,13 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
         ("initial-cluster", members.join(",")),
         ("initial-cluster-token", "balsa-dev".to_owned()),
     ];
-    flags.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]).collect()
+    // The demo's load would grow the history forever.
+    let compaction = settings.is_demo.then(|| ("auto-compaction-retention", "1h".to_owned()));
+    flags
+        .into_iter()
+        .chain(compaction)
+        .flat_map(|(name, value)| [format!("--{name}"), value])
+        .collect()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! balsa dev --nodes 3      runs a local cluster for experiments
 //! ```
 
+mod demo;
 mod dev;
 mod discovery;
 mod flags;

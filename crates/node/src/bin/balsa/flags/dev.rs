@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::args::{FlagError, parse_args};
 use super::table::{Flag, Kind, describe, implemented};
+use super::values::parse_switch;
 
 /// The distance between the ports of two nodes.
 const PORT_DISTANCE: u16 = 10;
@@ -16,6 +17,7 @@ const FLAGS: &[Flag] = &[
     implemented("base-port", Kind::Number, "2379", "client port of the first node"),
     implemented("host", Kind::Text, "127.0.0.1", "IP address that all nodes listen on"),
     implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs"),
+    implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo"),
 ];
 
 /// The settings of `balsa dev`.
@@ -29,6 +31,8 @@ pub struct DevSettings {
     pub host: IpAddr,
     /// The directory for the data of all nodes.
     pub data_dir: PathBuf,
+    /// Whether to add sample data and a light load.
+    pub is_demo: bool,
 }
 
 impl DevSettings {
@@ -58,7 +62,11 @@ impl DevSettings {
         let address = host.parse();
         let host =
             address.map_err(|_| FlagError::invalid("host", host, "it is not an IP address"))?;
-        Ok(Some(DevSettings { nodes, base_port, host, data_dir: text("data-dir").into() }))
+        let is_demo = parse_switch(text("demo"))
+            .ok_or_else(|| FlagError::invalid("demo", text("demo"), "it must be true or false"))?;
+        let has_directory = line.flags.iter().any(|(flag, _)| *flag == "data-dir");
+        let data_dir = if is_demo && !has_directory { "balsa-demo" } else { text("data-dir") };
+        Ok(Some(DevSettings { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))
     }
 
     /// The flags that define the cluster, without its directory.
