@@ -57,31 +57,48 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim
+.PHONY: console test-console screenshots
 .PHONY: instructions fuzz bench fmt doc clean announce fmt-check clippy doc-check rules deny
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
-run: ## Build and start a single node on etcd's ports, with its data in ./default.balsa
+run: console ## Build and start a single node on etcd's ports, with its data in ./default.balsa
 	@# Selecting binaries instead of packages gives the dependencies the features of `make test`.
 	cargo build --locked --bin balsa --bin kvctl
 	@echo "To try it, in another terminal: $(TARGET_DIR)/debug/kvctl put greeting hello"
+	@echo "The web console: http://localhost:2379/console"
 	exec $(TARGET_DIR)/debug/balsa
 
 test: ## Run the tests that need no RocksDB, Go or network
 	@scripts/test "tests that need RocksDB, etcd or namespaces" --locked
 
+console: ## Bundle the web console, if Node.js is installed; `make run` and `make build` do this too
+	@scripts/console
+
+test-console: ## Check the web console's sources, and test it in Chromium against the quick build
+	@scripts/deps console
+	@scripts/console --required
+	npm --prefix console run --silent check
+	cargo test --locked --no-run --quiet
+	BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
+
+screenshots: build ## Take the screenshots of the documents again
+	CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
+	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done
+
 deps: ## Install the system packages for the full build with apt, or list them when not root
 	@scripts/deps
 
-build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with the state on RocksDB
+build: deps announce console ## Build balsa, kvctl and kvbench for production: optimized, with the state on RocksDB
 	cargo build $(FULL)
 
 dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
+	@scripts/console --required
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
-test-all: test test-full ## Run all tests except the long ones
+test-all: console test test-console test-full ## Run all tests except the long ones
 
 test-full: deps announce $(TARGET_DIR)/etcd/etcd
 	@scripts/test "the libraries without RocksDB, which make test covers" $(FULL)
@@ -91,9 +108,13 @@ test-full: deps announce $(TARGET_DIR)/etcd/etcd
 	go=$$(scripts/go "$(abspath $(TARGET_DIR))/etcd"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
 
 test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine
+	@scripts/deps console
+	@scripts/console --required
 	cargo test $(FULL) --tests --no-fail-fast -- --ignored --test-threads=1 --nocapture
 	cargo test --locked --release --workspace --tests --no-fail-fast \
 		$(addprefix --exclude balsa-,node cli bench raft-storage compat) -- --ignored --test-threads=1 --nocapture
+	cargo build $(FULL)
+	CONSOLE_KEYS=2000000 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- scale
 
 compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
 	@scripts/deps compat
@@ -154,6 +175,7 @@ $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 
 fmt: ## Format the source
 	cargo fmt --all
+	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
 
 doc: ## Build the libraries' documentation
 	cargo doc --locked --no-deps
@@ -161,6 +183,7 @@ doc: ## Build the libraries' documentation
 
 clean: ## Remove what was built
 	cargo clean
+	rm -rf console/node_modules console/test-results crates/console/bundle/*
 
 # The parts of `check`; it only looks, `make fmt` is what changes files.
 

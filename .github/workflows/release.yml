@@ -35,6 +35,9 @@ jobs:
         run: |
           test "$GITHUB_REF_NAME" = "v$(deploy/package version)"
           deploy/test versions
+      # The image below has no Node.js, so it embeds this bundle.
+      - name: Bundle the web console
+        run: scripts/console --required
       # Build on Debian 12, so that the binaries run with its glibc and all later ones.
       - name: Build the binaries and the packages
         run: |
@@ -93,6 +96,8 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - run: sudo scripts/deps
-      - run: cargo publish --workspace --locked
+      - run: scripts/console --required
+      # The bundle is in the package, but not in Git.
+      - run: cargo publish --workspace --locked --allow-dirty
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}

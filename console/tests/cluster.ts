@@ -1,0 +1,199 @@
+// Starts members and kvctl as processes, on a loopback address of their own.
+
+import { type ChildProcess, execFileSync, spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
+import { once } from "node:events";
+import { mkdtempSync, openSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join, resolve } from "node:path";
+import { expect } from "@playwright/test";
+
+/** The directory with `balsa` and `kvctl`. */
+const BINARIES = resolve(process.env.BALSA_BINARIES ?? "../target/debug");
+
+export interface Setup {
+  members?: number;
+  flags?: string[];
+  /** Adds the users `root` and `ann`, whose password is `pw`. `ann` may read and write `team/a/`. */
+  hasUsers?: boolean;
+  /** Requires a client certificate. kvctl gets one for `root`. */
+  hasTls?: boolean;
+}
+
+/** Processes and a directory, which `stop` removes. */
+export class Sandbox {
+  readonly host = `127.${randomInt(1, 255)}.${randomInt(1, 255)}.${randomInt(1, 255)}`;
+  readonly directory = mkdtempSync(join(tmpdir(), "console-test-"));
+  private readonly children: ChildProcess[] = [];
+
+  spawn(program: string, args: string[], log = program) {
+    const stderr = openSync(join(this.directory, `${log}.log`), "a");
+    const child = spawn(join(BINARIES, program), args, {
+      cwd: this.directory,
+      stdio: ["pipe", "pipe", stderr],
+    });
+    this.children.push(child);
+    return child;
+  }
+
+  /** Starts a program, and returns the first link to a console that it prints. */
+  async link(program: string, args: string[]): Promise<string> {
+    let output = "";
+    this.spawn(program, args).stdout!.on("data", (data) => (output += data));
+    const link = () => output.match(/(http:\S+\/console[^\s,]*)[\s,]/)?.[1];
+    await expect.poll(link).toBeDefined();
+    return link()!;
+  }
+
+  async stop() {
+    for (const child of this.children) await kill(child);
+    // The members of `balsa dev` stop a moment after their parent.
+    rmSync(this.directory, { recursive: true, force: true, maxRetries: 20 });
+  }
+}
+
+export class Cluster extends Sandbox {
+  readonly names: string[];
+  private readonly members = new Map<string, ChildProcess>();
+  private credentials: string[] = [];
+
+  private constructor(private readonly setup: Setup) {
+    super();
+    this.names = Array.from({ length: setup.members ?? 3 }, (_, index) => `n${index + 1}`);
+  }
+
+  static async start(setup: Setup = {}) {
+    const cluster = new Cluster(setup);
+    try {
+      await cluster.bootstrap();
+    } catch (error) {
+      await cluster.stop();
+      throw error;
+    }
+    return cluster;
+  }
+
+  private async bootstrap() {
+    if (this.setup.hasTls) this.issueCertificates();
+    for (const name of this.names) this.restart(name);
+    await expect.poll(() => this.kvctl("member", "list").toString()).not.toContain("unstarted");
+    if (!this.setup.hasUsers) return;
+    for (const line of [
+      "user add root:pw",
+      "user grant-role root root",
+      "user add ann:pw",
+      "role add team-a",
+      "role grant-permission team-a --prefix readwrite team/a/",
+      "user grant-role ann team-a",
+      "auth enable",
+    ])
+      this.kvctl(...line.split(" "));
+    if (!this.setup.hasTls) this.credentials = ["--user=root:pw"];
+  }
+
+  url(name = "n1") {
+    return `${this.setup.hasTls ? "https" : "http"}://${this.host}:${2370 + Number(name.slice(1))}`;
+  }
+
+  restart(name: string) {
+    const peer = (name: string) => `http://${this.host}:${2380 + Number(name.slice(1))}`;
+    const tls = [
+      "--client-cert-auth",
+      "--trusted-ca-file=ca.crt",
+      "--cert-file=member.crt",
+      "--key-file=member.key",
+    ];
+    const args = [
+      `--name=${name}`,
+      `--listen-client-urls=${this.url(name)}`,
+      `--advertise-client-urls=${this.url(name)}`,
+      `--listen-peer-urls=${peer(name)}`,
+      `--initial-advertise-peer-urls=${peer(name)}`,
+      `--initial-cluster=${this.names.map((name) => `${name}=${peer(name)}`)}`,
+      "--bcrypt-cost=4",
+      "--disk-reserve-bytes=0",
+      "--stop-with-stdin",
+      ...(this.setup.hasTls ? tls : []),
+      ...(this.setup.flags ?? []),
+    ];
+    this.members.set(name, this.spawn("balsa", args, name));
+  }
+
+  kill(name: string) {
+    return kill(this.members.get(name)!);
+  }
+
+  /** Runs kvctl as `root`, and returns its output. */
+  kvctl(...args: string[]): Buffer {
+    const options = { cwd: this.directory, maxBuffer: 1 << 30, stdio: "pipe" as const };
+    return execFileSync(join(BINARIES, "kvctl"), [...this.kvctlFlags(), ...args], options);
+  }
+
+  balsa(...args: string[]) {
+    execFileSync(join(BINARIES, "balsa"), args, { cwd: this.directory, stdio: "pipe" });
+  }
+
+  /** Starts `kvctl console`, and returns its link. */
+  proxy(...args: string[]) {
+    return this.link("kvctl", [...this.kvctlFlags(), "console", ...args]);
+  }
+
+  /** Writes keys in one transaction. Strings have one character per byte. */
+  put(entries: Record<string, string>) {
+    const hex = (byte: string) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
+    const quote = (bytes: string) => `"${bytes.replace(/[^\w/]/g, hex)}"`;
+    const puts = Object.entries(entries).map(
+      ([key, value]) => `put -- ${quote(key)} ${quote(value)}\n`,
+    );
+    const options = { cwd: this.directory, input: `\n${puts.join("")}\n\n` };
+    execFileSync(join(BINARIES, "kvctl"), [...this.kvctlFlags(), "txn"], options);
+  }
+
+  /** The keys with a prefix. Strings have one character per byte. */
+  getAll(prefix: string): Record<string, string> {
+    const { kvs = [] } = JSON.parse(this.kvctl("get", prefix, "--prefix", "-w=json").toString());
+    return Object.fromEntries(kvs.map((kv: any) => [atob(kv.key), atob(kv.value ?? "")]));
+  }
+
+  revision(): number {
+    return JSON.parse(this.kvctl("get", "none", "-w=json").toString()).header.revision;
+  }
+
+  leader(): string {
+    const statuses = JSON.parse(this.kvctl("endpoint", "status", "-w=json").toString());
+    const leads = statuses.findIndex(
+      ({ Status }: any) => Status.leader === Status.header.member_id,
+    );
+    return this.names[leads];
+  }
+
+  private kvctlFlags() {
+    const tls = this.setup.hasTls ? ["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"] : [];
+    return [
+      `--endpoints=${this.names.map((name) => this.url(name))}`,
+      "--command-timeout=30s",
+      ...tls,
+      ...this.credentials,
+    ];
+  }
+
+  private issueCertificates() {
+    const openssl = (line: string) =>
+      execFileSync("openssl", line.split(" "), { cwd: this.directory, stdio: "pipe" });
+    const request = (name: string) =>
+      `req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=${name} -keyout ${name}.key`;
+    openssl(`${request("ca")} -x509 -out ca.crt`);
+    writeFileSync(join(this.directory, "extensions"), `subjectAltName=IP:${this.host}\n`);
+    for (const name of ["member", "root"]) {
+      openssl(`${request(name)} -out request`);
+      openssl(
+        `x509 -req -in request -CA ca.crt -CAkey ca.key -extfile extensions -out ${name}.crt`,
+      );
+    }
+  }
+}
+
+async function kill(child: ChildProcess) {
+  if (child.exitCode === null && child.signalCode === null && child.kill("SIGKILL"))
+    await once(child, "exit");
+}

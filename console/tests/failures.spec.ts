@@ -1,0 +1,92 @@
+// Members fail while the page is open.
+
+import { expect, test } from "./console";
+
+test("the page follows the loss of the leader, of the quorum and of its own member", async ({
+  ui,
+  page,
+  start,
+}) => {
+  const cluster = await start();
+  cluster.put({ key: "value" });
+  const leader = cluster.leader();
+  const [own, other] = cluster.names.filter((name) => name !== leader);
+  ui.expectsRejections = true;
+  await ui.open(cluster.url(own));
+  await expect(ui.card("Health")).toContainText("Healthy");
+
+  await cluster.kill(leader);
+  await expect(ui.card("Health")).toContainText("Degraded");
+  await expect(ui.card("Health")).toContainText(`${leader} does not respond`);
+  await expect(ui.row("Leader")).toContainText(new RegExp(`${own}|${other}`));
+
+  await ui.go("/keys?key=key");
+  await ui.edit();
+  await ui.click("Edit");
+  await cluster.kill(other);
+  await expect(page.getByText("may be out of date")).toBeVisible();
+  await ui.submit("Save", { Value: "lost" }, "no leader, so nothing was done");
+  await ui.click("Cancel", ui.dialog);
+  await ui.go("/");
+  await expect(ui.card("Health")).toContainText("No quorum");
+  await expect(page.getByRole("link", { name: "How to fix this" }).first()).toHaveAttribute(
+    "href",
+    /lost-quorum/,
+  );
+  await expect(ui.main).toContainText("may be out of date");
+  await ui.checkAccessibility();
+  await page.screenshot({ path: test.info().outputPath("no-quorum.png") });
+  await ui.go("/keys?key=key");
+  await expect(ui.value).toHaveText("value");
+  await ui.edit();
+  await expect(page.getByRole("button", { name: "Edit", exact: true })).toBeDisabled();
+  await ui.go("/leases");
+  await expect(ui.main).toContainText("No quorum");
+  cluster.restart(leader);
+  await expect(ui.main).toContainText("No leases");
+
+  cluster.restart(other);
+  await ui.go("/feed");
+  await expect(ui.row("Created")).toBeVisible();
+  await cluster.kill(own);
+  await expect(ui.main).toContainText("No connection");
+  await expect(page.getByRole("link", { name: other })).toHaveAttribute(
+    "href",
+    `${cluster.url(other)}/console/#/feed`,
+  );
+  await expect(() => cluster.put({ meanwhile: "" })).toPass();
+  cluster.restart(own);
+  await expect(ui.row("Created").first()).toContainText("meanwhile");
+  await expect(ui.row("Created")).toHaveCount(2);
+});
+
+test("kvctl console moves to another member", async ({ ui, start }) => {
+  const cluster = await start({ hasTls: true });
+  ui.expectsRejections = true;
+  await ui.open(await cluster.proxy());
+  const own = (await ui.row("this one").textContent())!.slice(0, 2);
+  await cluster.kill(own);
+  await expect(ui.card("Health")).toContainText(`${own} does not respond`);
+  await cluster.kill(own === "n2" ? "n1" : "n2");
+  await expect(ui.card("Health")).toContainText("No quorum");
+});
+
+test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
+  const cluster = await start({ members: 1 });
+  const post = (path: string, body: object) =>
+    fetch(cluster.url() + path, { method: "POST", body: JSON.stringify(body) });
+  const { header } = await (await post("/v3/maintenance/status", {})).json();
+  await post("/v3/maintenance/alarm", {
+    action: "ACTIVATE",
+    memberID: header.member_id,
+    alarm: "NOSPACE",
+  });
+  await ui.open(cluster.url());
+  await expect(ui.card("Health")).toContainText("n1 is out of space, so the cluster rejects puts");
+  await ui.go("/members");
+  await ui.edit();
+  await ui.click("Clear NOSPACE");
+  await ui.submit("Clear");
+  await ui.go("/");
+  await expect(ui.card("Health")).toContainText("Healthy");
+});

@@ -1,0 +1,80 @@
+// Every view of `balsa dev --demo`, in both themes and at the width of a phone. The screenshots are in
+// test-results; `make screenshots` copies those of the README.
+
+import { Sandbox } from "./cluster";
+import { expect, test } from "./console";
+
+/** Each view's URL, and a text that shows that it has loaded. */
+const VIEWS = {
+  keys: ["/keys?prefix=/config/", "checkout/"],
+  value: ["/keys?key=/config/checkout/settings.json", "pool_size"],
+  kubernetes: ["/keys?key=/registry/pods/shop/cart-7d9f8-1", "nodeName"],
+  secret: ["/keys?key=/secrets/cart/database-password&rev=200", "Reveal"],
+  history: ["/keys?key=/config/checkout/settings.json&tab=history", "log_level"],
+  search: ["/search?q=db.internal", "5 matches"],
+  feed: ["/feed?prefix=/jobs/", "Created"],
+  leases: ["/leases", "30 s"],
+  access: ["/access", "/jobs/*"],
+  members: ["/members", "Make leader"],
+  overview: ["/", "/registry/pods/"],
+};
+
+/** With this variable, the charts first fill for that many seconds. */
+const WARM_UP_S = Number(process.env.CONSOLE_WARM_UP ?? 0);
+
+let sandbox: Sandbox;
+let url: string;
+test.beforeAll(async () => {
+  sandbox = new Sandbox();
+  url = await sandbox.link("balsa", ["dev", "--demo", `--host=${sandbox.host}`]);
+});
+test.afterAll(() => sandbox.stop());
+
+test("the first page loads at most 150 KB", async ({ ui, page }) => {
+  await ui.open(url);
+  await expect(ui.card("Most space")).toContainText("/registry/");
+  const bytes = await page.evaluate(() => {
+    const entries = ["navigation", "resource"].flatMap((type) =>
+      performance.getEntriesByType(type),
+    );
+    return (entries as PerformanceResourceTiming[]).reduce(
+      (sum, entry) => sum + entry.transferSize,
+      0,
+    );
+  });
+  console.log(`the first page loads ${bytes} bytes`);
+  expect(bytes).toBeGreaterThan(20_000);
+  expect(bytes).toBeLessThan(150_000);
+});
+
+for (const [look, colorScheme, width] of [
+  ["light", "light", 1360],
+  ["dark", "dark", 1360],
+  ["phone", "light", 375],
+] as const) {
+  test(`all views are accessible and fit: ${look}`, async ({ ui, page }) => {
+    await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
+    await page.setViewportSize({ width, height: 860 });
+    await ui.open(url);
+    await page.waitForTimeout(1000 * WARM_UP_S);
+    const check = async (name: string) => {
+      await ui.checkAccessibility();
+      expect
+        .soft(await page.evaluate(() => document.documentElement.scrollWidth), name)
+        .toBeLessThanOrEqual(width);
+      await page.screenshot({
+        path: `test-results/screenshots/${name}-${look}.png`,
+      });
+    };
+    for (const [name, [route, text]] of Object.entries(VIEWS)) {
+      await ui.go(route);
+      await expect(ui.main).toContainText(text);
+      await check(name);
+    }
+    await ui.edit();
+    await ui.go(VIEWS.value[0]);
+    await ui.click("Edit");
+    await ui.click("Format JSON", ui.dialog);
+    await check("editor");
+  });
+}

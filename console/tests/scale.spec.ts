@@ -1,0 +1,104 @@
+// A store with many keys. `make test-long` sets CONSOLE_KEYS to two million, and measures.
+
+import { readFileSync } from "node:fs";
+import type { Cluster } from "./cluster";
+import { type Console, expect, test } from "./console";
+
+const KEYS = Number(process.env.CONSOLE_KEYS ?? 0);
+const BATCH = 2000;
+
+/** A quarter of the keys are children of `wide/`. The rest are spread over 150 directories. */
+async function fill(cluster: Cluster, keys: number) {
+  const name = (n: number) => String(n).padStart(7, "0");
+  const keyOf = (n: number) =>
+    n < keys / 4 ? `wide/${name(n)}` : `deep/${name(n % 150)}/${name(n)}`;
+  for (let first = 0; first < keys; first += BATCH) {
+    const put = (_: unknown, n: number) => ({
+      request_put: { key: btoa(keyOf(first + n)), value: btoa(`value ${first + n}.`) },
+    });
+    const body = JSON.stringify({
+      success: Array.from({ length: Math.min(BATCH, keys - first) }, put),
+    });
+    const response = await fetch(`${cluster.url()}/v3/kv/txn`, { method: "POST", body });
+    expect(await response.text()).toContain("succeeded");
+  }
+}
+
+/** The median time until a level is on the screen, in milliseconds. */
+async function timeToOpen(ui: Console, prefix: string) {
+  const times = [];
+  for (let round = 0; round < 7; round++) {
+    await ui.go("/leases");
+    await expect(ui.main).toContainText("No leases");
+    times.push(
+      await ui.page.evaluate(async (prefix) => {
+        const began = performance.now();
+        location.hash = `/keys?prefix=${prefix}`;
+        const isShown = () =>
+          document.querySelector(".entry") &&
+          !document.querySelector(".tree")!.textContent.includes("Loading");
+        while (!isShown()) await new Promise(requestAnimationFrame);
+        return performance.now() - began;
+      }, prefix),
+    );
+  }
+  return Math.round(times.sort((a, b) => a - b)[3]);
+}
+
+test("levels are paged, and a search can be stopped", async ({ ui, page, browser, start }) => {
+  test.setTimeout(20 * 60_000);
+  const keys = KEYS || 60_000;
+  const setup = { members: 1, flags: [`--max-txn-ops=${BATCH}`] };
+  const cluster = await start(setup);
+  await fill(cluster, keys);
+  const format = (number: number) => number.toLocaleString("en");
+
+  await ui.open(`${cluster.url()}/console/#/keys`);
+  await ui.item(`wide/ ${format(keys / 4)}`).click();
+  await ui.item("Show more").click();
+  await expect(page.locator("a[role=treeitem][aria-level='2']")).toHaveCount(200);
+  await page.getByRole("link", { name: "Next page" }).click();
+  await expect(ui.row("0000199")).toBeVisible();
+  await page.getByLabel("Go to a key or prefix").fill("wide/0014321");
+  await page.keyboard.press("Enter");
+  await expect(ui.item("0014321")).toHaveAttribute("aria-selected", "true");
+
+  // The second step never responds, so that there is time to stop.
+  let steps = 0;
+  await page.route("**/monitor/search", (route) => (++steps === 2 ? undefined : route.continue()));
+  await ui.go("/search?q=value%2014321.");
+  await expect.poll(() => steps).toBe(2);
+  await expect(ui.main).toContainText(new RegExp(`[1-9][\\d,]+ of ${format(keys)} keys`));
+  await ui.click("Stop");
+  await ui.click("Continue");
+  await expect(ui.card("1 match")).toContainText(`Searched all ${format(keys)} keys`, {
+    timeout: 120_000,
+  });
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+  if (!KEYS) return;
+
+  const levels = ["", "wide/", "deep/", "deep/0000007/"];
+  const times = new Map<string, number>();
+  for (const level of levels) times.set(level, await timeToOpen(ui, level));
+  // The memory that the page's process does not share with others.
+  const { processInfo } = await (
+    await browser.newBrowserCDPSession()
+  ).send("SystemInfo.getProcessInfo");
+  const memoryOf = (pid: number) =>
+    Number(readFileSync(`/proc/${pid}/status`, "utf8").match(/RssAnon:\s*(\d+)/)![1]) / 1000;
+  const memory = Math.max(
+    ...processInfo.filter(({ type }) => type === "renderer").map(({ id }) => memoryOf(id)),
+  );
+  console.log(`the page takes ${memory} MB`);
+  expect.soft(memory).toBeLessThan(200);
+
+  const small = await start(setup);
+  await fill(small, 1000);
+  await page.goto("about:blank");
+  await ui.open(small.url());
+  for (const level of levels) {
+    const base = await timeToOpen(ui, level);
+    console.log(`"${level}": ${times.get(level)} ms with ${keys} keys, ${base} ms with 1000`);
+    expect.soft(times.get(level)).toBeLessThan(5 * base);
+  }
+});
