@@ -46,9 +46,10 @@ export class Sandbox {
   }
 
   async stop() {
-    for (const child of this.children) await kill(child);
-    // The members of `balsa dev` stop a moment after their parent.
-    rmSync(this.directory, { recursive: true, force: true, maxRetries: 20 });
+    // `balsa dev` must get the chance to stop its members.
+    for (const child of this.children)
+      await kill(child, child.spawnargs[1] === "dev" ? "SIGTERM" : "SIGKILL");
+    rmSync(this.directory, { recursive: true });
   }
 }
 
@@ -120,7 +121,7 @@ export class Cluster extends Sandbox {
   }
 
   kill(name: string) {
-    return kill(this.members.get(name)!);
+    return kill(this.members.get(name)!, "SIGKILL");
   }
 
   /** Runs kvctl as `root`, and returns its output. */
@@ -193,7 +194,7 @@ export class Cluster extends Sandbox {
   }
 }
 
-async function kill(child: ChildProcess) {
-  if (child.exitCode === null && child.signalCode === null && child.kill("SIGKILL"))
+async function kill(child: ChildProcess, signal: NodeJS.Signals) {
+  if (child.exitCode === null && child.signalCode === null && child.kill(signal))
     await once(child, "exit");
 }
