@@ -166,9 +166,8 @@ fn requests() -> Vec<String> {
 
 /// The paths in the gateway's routing table.
 fn paths() -> Vec<&'static str> {
-    let source = include_str!("../../../etcd-api/src/gateway/mod.rs");
-    let rows = source.lines().filter(|line| line.starts_with("    (\"/v3/"));
-    let paths: Vec<&str> = rows.filter_map(|row| row.split('"').nth(1)).collect();
+    let paths = proto::gateway::GATEWAY_ROUTES.iter().map(|(path, _)| *path);
+    let paths: Vec<&str> = paths.filter(|path| path.starts_with("/v3/")).collect();
     assert_eq!(paths.len(), 51, "the number of paths differs from etcd's");
     paths
 }
