@@ -35,7 +35,7 @@ export function Chart({ title, series, format, least }: ChartProps) {
     const options: uPlot.Options = {
       width: parent.clientWidth,
       height: HEIGHT,
-      padding: [8, 16, 0, 0],
+      padding: [8, 26, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false }, points: { show: false } },
       hooks: { setCursor: [({ cursor }) => setHovered(cursor.idx)] },
