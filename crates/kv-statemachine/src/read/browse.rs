@@ -154,7 +154,7 @@ impl KvView {
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
         let mut level = Level { keys: scope.count(snapshot, revision)?, ..Level::default() };
-        let mut keys = scope.from(cursor.start.clone()).keys(snapshot, revision);
+        let mut keys = scope.starting_at(cursor.start.clone()).keys(snapshot, revision);
         let mut bytes = 0;
         while let Some((key, version)) = keys.next().transpose()? {
             let separator = memchr::memchr(b'/', &key[scope.prefix.len()..]);
@@ -168,7 +168,7 @@ impl KvView {
                 None => Child::Key(VersionInfo::of(&version)),
                 Some(_) => {
                     let after = KeyRange::prefix(name.clone()).range_end;
-                    keys = scope.from(after).keys(snapshot, revision);
+                    keys = scope.starting_at(after).keys(snapshot, revision);
                     Child::Directory { keys: scope.below(name.clone()).count(snapshot, revision)? }
                 }
             };
@@ -189,11 +189,12 @@ impl KvView {
         let revision = snapshot.resolve(cursor.revision)?;
         let (mut step, mut examined_bytes, mut bytes) = (SearchStep::default(), 0, 0);
         let mut matcher = Matcher::new(query);
-        for found in scope.from(cursor.start.clone()).keys(snapshot, revision) {
+        for found in scope.starting_at(cursor.start.clone()).keys(snapshot, revision) {
             let (key, version) = found?;
             let is_full = step.matches.len() >= cursor.limit || bytes >= PAGE_BYTES;
             if is_full || examined_bytes >= STEP_BYTES {
-                step.remaining = scope.from(key.clone()).count(snapshot, snapshot.revision)?;
+                step.remaining =
+                    scope.starting_at(key.clone()).count(snapshot, snapshot.revision)?;
                 step.next = Some(key);
                 break;
             }
@@ -263,7 +264,7 @@ impl Scope {
     }
 
     /// The part from a key on.
-    fn from(&self, start: Bytes) -> Scope {
+    fn starting_at(&self, start: Bytes) -> Scope {
         Scope { ranges: self.within(&KeyRange::from_key(start)), prefix: self.prefix.clone() }
     }
 
