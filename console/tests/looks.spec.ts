@@ -19,8 +19,8 @@ const VIEWS = {
   overview: ["/", "/registry/pods/"],
 };
 
-/** With this variable, the charts first fill for that many seconds. */
-const WARM_UP_S = Number(process.env.CONSOLE_WARM_UP ?? 0);
+/** With this variable, the charts first get that many samples. */
+const WARM_UP_SAMPLES = Number(process.env.CONSOLE_WARM_UP ?? 0);
 
 let sandbox: Sandbox;
 let url: string;
@@ -56,7 +56,7 @@ for (const [look, colorScheme, width] of [
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.setViewportSize({ width, height: 860 });
     await ui.open(url);
-    await page.waitForTimeout(1000 * WARM_UP_S);
+    for (let n = 0; n < WARM_UP_SAMPLES; n++) await page.waitForResponse("**/monitor/members");
     const check = async (name: string) => {
       await ui.checkAccessibility();
       expect
