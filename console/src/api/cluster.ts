@@ -79,7 +79,7 @@ interface Timings {
 const POLL_MS = 1000;
 const POLL_TIMEOUT_MS = 8000;
 /** How many seconds the charts show. */
-export const WINDOW_S = 300;
+const WINDOW_S = 300;
 
 /** The last response. It is kept while polls fail. */
 export const cluster = signal<Cluster>();
