@@ -2,7 +2,7 @@
 
 import { expect, test } from "./console";
 
-test("the page follows the loss of the leader, of the quorum and of its own member", async ({
+test("the page follows the loss of the leader, of the quorum and of the connected member", async ({
   ui,
   page,
   start,

@@ -221,7 +221,7 @@ function DirectoryPane({ prefix, start, rev }: { prefix: Bytes; start: Bytes; re
                         class="key entry"
                         href={link("keys", { [version ? "key" : "prefix"]: key, rev })}
                       >
-                        {version ? <File size={15} /> : <Folder size={15} class="folder" />}
+                        {version ? <File size={15} /> : <Folder size={15} class="directory" />}
                         <span>{label(slice(key, shared)) || <i>(the prefix itself)</i>}</span>
                       </a>
                     </td>

@@ -177,7 +177,7 @@ function Item(props: {
         <span class="twisty" onClick={isDirectory ? toggle : undefined}>
           {isDirectory && <ChevronRight size={14} />}
         </span>
-        {isDirectory ? <Folder size={15} class="folder" /> : <File size={15} />}
+        {isDirectory ? <Folder size={15} class="directory" /> : <File size={15} />}
         <span class="name">
           {label(slice(key, prefix.length), 100) || <i>(the prefix itself)</i>}
         </span>

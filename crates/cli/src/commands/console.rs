@@ -13,7 +13,7 @@
 //! kvctl starts no browser, whose command line other users could read.
 //!
 //! The browser never gets a token, or asks for a password. A tab that stays open would send them to
-//! whoever listens on the port next.
+//! the next process that listens on the port.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
