@@ -68,9 +68,12 @@ const CORES_PER_NET_THREAD: usize = 4;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
 /// find a free thread. The application may occupy one permanently.
 const READ_THREADS: usize = 24;
+/// How much nicer the bulk threads are than the process. When they compete with another thread for
+/// a core, they get a tenth of its time.
+const BULK_NICENESS: i32 = 10;
 
-/// A node's threads other than its workers: one pool for the transport and background tasks, and
-/// one for slow reads.
+/// A node's threads other than its workers: one pool for the transport and background tasks, one
+/// for slow reads, and one with a lower priority for bulk work.
 ///
 /// The transport resolves peer host names on its pool. If the DNS server does not respond, each
 /// lookup blocks a thread for ten seconds or more, so reads have a separate pool.
@@ -78,6 +81,8 @@ pub struct NodeRuntime {
     net: OwnedRuntime,
     /// Only its blocking threads are used.
     read_threads: OwnedRuntime,
+    /// Likewise. It is a separate pool because a thread cannot raise its priority again.
+    bulk_threads: OwnedRuntime,
 }
 
 impl NodeRuntime {
@@ -88,15 +93,19 @@ impl NodeRuntime {
             .worker_threads(cores.div_ceil(CORES_PER_NET_THREAD))
             .enable_all()
             .build();
-        let read_threads = Builder::new_current_thread()
-            .thread_name("balsa-read")
-            .max_blocking_threads(READ_THREADS)
-            .build();
+        let mut pool = Builder::new_current_thread();
+        pool.max_blocking_threads(READ_THREADS);
+        let read_threads = pool.thread_name("balsa-read").build();
+        let bulk_threads = pool.thread_name("balsa-bulk").on_thread_start(lower_priority).build();
         let own = |runtime: io::Result<Runtime>| {
             let failed = |error| StartError::System { what: "cannot start threads", error };
             runtime.map(OwnedRuntime::new).map_err(failed)
         };
-        Ok(NodeRuntime { net: own(net)?, read_threads: own(read_threads)? })
+        Ok(NodeRuntime {
+            net: own(net)?,
+            read_threads: own(read_threads)?,
+            bulk_threads: own(bulk_threads)?,
+        })
     }
 
     /// The runtime for tasks.
@@ -109,9 +118,15 @@ impl NodeRuntime {
         self.read_threads.handle().clone()
     }
 
+    /// The threads for work that should yield the CPU to requests, such as backups and large reads.
+    /// Use `spawn_blocking` only.
+    pub fn bulk_threads(&self) -> Handle {
+        self.bulk_threads.handle().clone()
+    }
+
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
-        tokio::join!(self.net.end(), self.read_threads.end());
+        tokio::join!(self.net.end(), self.read_threads.end(), self.bulk_threads.end());
     }
 
     /// Runs blocking work on a thread where it delays no other task.
@@ -135,6 +150,16 @@ impl NodeRuntime {
     }
 }
 
+/// Lowers the priority of the calling thread. On other systems than Linux, that would affect the
+/// whole process.
+fn lower_priority() {
+    if cfg!(target_os = "linux")
+        && let Err(error) = rustix::process::nice(BULK_NICENESS)
+    {
+        tracing::debug!(%error, "cannot lower the priority of a bulk thread");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Barrier};
@@ -155,6 +180,17 @@ mod tests {
         let read = runtime.read_threads().spawn_blocking(move || end.wait());
         let read = timeout(Duration::from_secs(10), read).await;
         read.expect("a thread is free").expect("the read does not panic");
+        runtime.end().await;
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn only_bulk_threads_have_a_lower_priority() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let (runtime, usual) = (NodeRuntime::new().unwrap(), niceness());
+        let bulk = runtime.bulk_threads().spawn_blocking(niceness).await.unwrap();
+        let read = runtime.read_threads().spawn_blocking(niceness).await.unwrap();
+        assert_eq!((bulk, read, niceness()), ((usual + BULK_NICENESS).min(19), usual, usual));
         runtime.end().await;
     }
 }

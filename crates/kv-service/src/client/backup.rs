@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::Client;
 use crate::error::Error;
 
-/// The maximum number of concurrent backups. Each occupies a slow-read thread, and pins old data on
+/// The maximum number of concurrent backups. Each occupies a bulk thread, and pins old data on
 /// disk.
 pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 /// A backup is aborted if its reader takes no chunk for this long.
@@ -81,7 +81,7 @@ impl Client {
 
         let (measured, size) = oneshot::channel();
         let (written, mut unsent) = mpsc::channel(QUEUE_LENGTH);
-        self.inner.read_threads.spawn_blocking(move || {
+        self.inner.bulk_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
         });

@@ -201,6 +201,7 @@ impl Client {
             encode_status: OnceLock::new(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
+            bulk_threads: node.runtime.bulk_threads(),
             stopping: CancellationToken::new(),
         }));
         (client, lease_queue)
@@ -279,6 +280,7 @@ pub(crate) struct Inner {
     pub runtime: Handle,
     /// The threads for slow reads.
     read_threads: Handle,
+    bulk_threads: Handle,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
 }

@@ -10,8 +10,8 @@
 //!                       release everything, wait for twice as much, and start again
 //! ```
 //!
-//! Small reads therefore never queue behind large ones. The latest version of a single key is read
-//! on the caller's own task.
+//! Small reads therefore never queue behind large ones, whose threads also have a lower priority.
+//! The latest version of a single key is read on the caller's own task.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
 };
 use raft_core::Index;
+use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Consistency};
@@ -126,7 +127,7 @@ impl Client {
             let _turn = turn;
             view.hash_kv(revision, &|| cancelled.is_cancelled())
         };
-        Ok(self.on_read_thread(hash).await??)
+        Ok(run_on(&self.inner.bulk_threads, hash).await??)
     }
 
     /// A hash of the whole store, with the index of the last entry that it includes.
@@ -191,7 +192,10 @@ impl Client {
         loop {
             let accounts = &self.accounts;
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
-            let threads = if is_quick { &accounts.quick_reads } else { &accounts.long_reads };
+            let (threads, pool) = match is_quick {
+                true => (&accounts.quick_reads, &self.inner.read_threads),
+                false => (&accounts.long_reads, &self.inner.bulk_threads),
+            };
             let thread = threads.acquire(1).await;
             let view = self.inner.reader.view();
             let attempt = move || {
@@ -202,7 +206,7 @@ impl Client {
                 };
                 (read, result, meter, began.elapsed())
             };
-            let (returned, result, meter, took) = self.on_read_thread(attempt).await?;
+            let (returned, result, meter, took) = run_on(pool, attempt).await?;
             read = returned;
             let largest = || accounts.responses.largest();
             match result {
@@ -223,12 +227,19 @@ impl Client {
         Meter::new(permit, self.copies).with_free(SMALL_BYTES)
     }
 
-    /// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
+    /// Runs blocking work at the normal priority.
     pub(super) async fn on_read_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let task = AbortOnDropHandle::new(self.inner.read_threads.spawn_blocking(work));
-        task.await.map_err(|_cancelled| Error::Stopped)
+        run_on(&self.inner.read_threads, work).await
     }
+}
+
+/// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
+async fn run_on<T: Send + 'static>(
+    pool: &Handle,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    AbortOnDropHandle::new(pool.spawn_blocking(work)).await.map_err(|_cancelled| Error::Stopped)
 }

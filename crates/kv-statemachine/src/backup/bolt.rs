@@ -225,7 +225,8 @@ fn corrupt_page(page: u64) -> BackupError {
 
 /// Writes all pages of a database except the meta pages, children before their parents.
 pub struct Writer<'a> {
-    out: &'a mut dyn Write,
+    /// `None` only counts the pages.
+    out: Option<&'a mut dyn Write>,
     next_page: u64,
     buckets: Vec<Element>,
 }
@@ -253,7 +254,7 @@ impl Element {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(out: &'a mut dyn Write) -> Writer<'a> {
+    pub fn new(out: Option<&'a mut dyn Write>) -> Writer<'a> {
         Writer { out, next_page: 2, buckets: Vec::new() }
     }
 
@@ -323,31 +324,32 @@ impl<'a> Writer<'a> {
     /// Writes a node, and returns its page.
     fn write_node(&mut self, elements: &[Element]) -> io::Result<u64> {
         let (id, pages) = (self.next_page, node_bytes(elements).div_ceil(PAGE_BYTES));
+        self.next_page += pages as u64;
+        let Some(out) = &mut self.out else { return Ok(id) };
         let is_branch = matches!(elements, [Element(_, Content::Child(_)), ..]);
         let mut node = header(id, if is_branch { BRANCH } else { LEAF }, elements.len(), pages);
-        let mut data = Vec::new();
+        node.resize((1 + elements.len()) * HEADER_BYTES, 0);
         for (number, Element(key, content)) in elements.iter().enumerate() {
-            let offset = ((elements.len() - number) * HEADER_BYTES + data.len()) as u32;
-            let key_bytes = key.len() as u32;
-            data.put_slice(key);
+            let start = (1 + number) * HEADER_BYTES;
+            let (offset, key_bytes) = ((node.len() - start) as u32, key.len() as u32);
+            node.put_slice(key);
             let fields = match content {
                 Content::Child(page) => [offset, key_bytes, *page as u32, (page >> 32) as u32],
                 Content::Value(value) => {
-                    data.put_slice(value);
+                    node.put_slice(value);
                     [0, offset, key_bytes, value.len() as u32]
                 }
                 Content::Bucket(root) => {
-                    data.put_u64_le(*root);
-                    data.put_u64_le(0);
+                    node.put_u64_le(*root);
+                    node.put_u64_le(0);
                     [IS_BUCKET, offset, key_bytes, HEADER_BYTES as u32]
                 }
             };
-            fields.into_iter().for_each(|field| node.put_u32_le(field));
+            let mut element = &mut node[start..];
+            fields.into_iter().for_each(|field| element.put_u32_le(field));
         }
-        node.append(&mut data);
         node.resize(pages * PAGE_BYTES, 0);
-        self.out.write_all(&node)?;
-        self.next_page += pages as u64;
+        out.write_all(&node)?;
         Ok(id)
     }
 }
@@ -387,7 +389,7 @@ mod tests {
 
     fn database(rows: &[(Bytes, Bytes)]) -> Vec<u8> {
         let (mut file, mut pages) = (Vec::new(), Vec::new());
-        let mut writer = Writer::new(&mut pages);
+        let mut writer = Writer::new(Some(&mut pages));
         writer.bucket("b", rows.iter().cloned().map(Ok)).unwrap();
         writer.finish().unwrap().write(&mut file).unwrap();
         [file, pages].concat()

@@ -15,7 +15,8 @@ use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, written_vers
 use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
-type ReadValue<'a> = &'a dyn Fn(&Version) -> Result<Bytes, StorageError>;
+/// Encodes a version of a key as the value of its row.
+type Encode<'a> = &'a mut dyn FnMut(&Bytes, Version) -> Result<Bytes, BackupError>;
 
 /// A backup of one view, with a known size.
 ///
@@ -27,14 +28,29 @@ pub struct Export {
 }
 
 impl Export {
-    /// Measures the backup of a view. `is_cancelled` is polled for each page.
+    /// Measures the backup of a view. `is_cancelled` is polled for each version.
     ///
     /// # Errors
     ///
     /// If the disk fails or the export is cancelled.
     pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Export, BackupError> {
-        let zeros = |version: &Version| Ok(vec![0; version.value_bytes()].into());
-        let meta = write_buckets(&view, &zeros, &mut Discard { is_cancelled })?;
+        // Only lengths matter, so no value is read or copied: slices of one buffer stand in.
+        let mut buffer = Bytes::new();
+        let mut placeholder = |length: usize| {
+            if buffer.len() < length {
+                buffer = vec![0; 2 * length].into();
+            }
+            buffer.slice(..length)
+        };
+        let mut encode = |key: &Bytes, version: Version| {
+            if is_cancelled() {
+                return Err(io::Error::other("cancelled").into());
+            }
+            let value = Value::Inline(placeholder(version.value_bytes()));
+            let kv = Version { value, ..version }.to_kv(&*view.view, key)?;
+            Ok(placeholder(codec::key_value_length(kv)))
+        };
+        let meta = write_buckets(&view, &mut encode, None)?;
         Ok(Export { view, meta })
     }
 
@@ -50,7 +66,10 @@ impl Export {
     /// If the disk or `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
         self.meta.write(out)?;
-        let meta = write_buckets(&self.view, &|version| version.value(&*self.view.view), out)?;
+        let rows = &*self.view.view;
+        let mut encode =
+            |key: &Bytes, version: Version| Ok(codec::key_value(version.to_kv(rows, key)?));
+        let meta = write_buckets(&self.view, &mut encode, Some(out))?;
         assert_eq!(meta, self.meta, "a view does not change");
         Ok(())
     }
@@ -58,8 +77,8 @@ impl Export {
 
 fn write_buckets(
     view: &KvView,
-    value: ReadValue,
-    out: &mut dyn Write,
+    encode: Encode,
+    out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
     let (auth, status) = (view.auth(), view.auth().status());
     let named = |name: &str, value: &[u8]| -> Row {
@@ -74,7 +93,7 @@ fn write_buckets(
     writer.bucket("cluster", [])?;
     let changes_from =
         |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
-    let rows = changes_from(0).filter_map(|change| key_row(view, value, change).transpose());
+    let rows = changes_from(0).filter_map(|change| key_row(view, encode, change).transpose());
     // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
     // adds a row without a key, as `etcdutl` does for a bump.
     let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
@@ -100,7 +119,7 @@ fn write_buckets(
 /// etcd, deletions at the compact revision are kept, because a watch may start there.
 fn key_row(
     view: &KvView,
-    value: ReadValue,
+    encode: Encode,
     change: Result<ChangeRow, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = change?;
@@ -112,21 +131,5 @@ fn key_row(
     if end.is_some_and(|end| end <= compacted) {
         return Ok(None);
     }
-    let version = Version { value: Value::Inline(value(&version)?), ..version };
-    Ok(Some((codec::change(at, false), codec::key_value(version.to_kv(rows, &key)?))))
-}
-
-/// Discards its input, and fails once cancelled.
-struct Discard<'a> {
-    is_cancelled: &'a dyn Fn() -> bool,
-}
-
-impl Write for Discard<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if (self.is_cancelled)() { Err(io::Error::other("cancelled")) } else { Ok(bytes.len()) }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    Ok(Some((codec::change(at, false), encode(&key, version)?)))
 }

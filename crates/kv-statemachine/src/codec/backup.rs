@@ -35,10 +35,17 @@ pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
 
 /// The value of a put's row.
 pub fn key_value(kv: KeyValue) -> Bytes {
+    message(kv).encode_to_vec().into()
+}
+
+/// The length of [`key_value`].
+pub fn key_value_length(kv: KeyValue) -> usize {
+    message(kv).encoded_len()
+}
+
+fn message(kv: KeyValue) -> mvccpb::KeyValue {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease }
-        .encode_to_vec()
-        .into()
 }
 
 /// The value of a deletion's row.
