@@ -22,8 +22,10 @@ pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of a chunk, as in etcd.
 const CHUNK_BYTES: usize = 32 * 1024;
-/// How many chunks are buffered ahead of the reader.
-const QUEUE_LENGTH: usize = 8;
+/// The writing thread hands over this many bytes at once, since each handover wakes two threads.
+const BATCH_BYTES: usize = 16 * CHUNK_BYTES;
+/// How many batches are buffered ahead of the reader.
+const QUEUE_LENGTH: usize = 4;
 const HASH_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
 
 type Chunk = Result<Bytes, Error>;
@@ -32,6 +34,8 @@ type Chunk = Result<Bytes, Error>;
 /// Dropping it cancels the backup.
 pub struct Backup {
     chunks: mpsc::Receiver<Chunk>,
+    /// The rest of the last batch.
+    batch: Bytes,
     remaining_bytes: u64,
 }
 
@@ -46,7 +50,10 @@ impl Backup {
         if self.remaining_bytes == 0 {
             return Ok(None);
         }
-        let chunk = self.chunks.recv().await.ok_or(Error::Stopped)??;
+        if self.batch.is_empty() {
+            self.batch = self.chunks.recv().await.ok_or(Error::Stopped)??;
+        }
+        let chunk = self.batch.split_to(self.batch.len().min(CHUNK_BYTES));
         self.remaining_bytes -= chunk.len() as u64;
         Ok(Some(chunk))
     }
@@ -95,7 +102,8 @@ impl Client {
                 () = stopping.cancelled() => {}
             }
         });
-        Ok(Backup { remaining_bytes: size.await.map_err(|_| Error::Stopped)??, chunks })
+        let remaining_bytes = size.await.map_err(|_| Error::Stopped)??;
+        Ok(Backup { chunks, batch: Bytes::new(), remaining_bytes })
     }
 }
 
@@ -117,7 +125,7 @@ fn write_backup(
     let bytes = export.size_bytes() + HASH_BYTES;
     drop(measured.send(Ok(bytes)));
     let sender = ChunkSender { chunks, hash: digest::Context::new(&SHA256) };
-    let mut out = BufWriter::with_capacity(CHUNK_BYTES, sender);
+    let mut out = BufWriter::with_capacity(BATCH_BYTES, sender);
     let written = export.write(&mut out).and_then(|()| Ok(out.flush()?));
     let hash = out.into_parts().0.hash.finish();
     let last = written.map(|()| Bytes::copy_from_slice(hash.as_ref())).map_err(failed);
@@ -138,7 +146,7 @@ async fn forward(from: &mut mpsc::Receiver<Chunk>, to: &mpsc::Sender<Chunk>, lim
     }
 }
 
-/// Hashes what is written, and sends it in chunks.
+/// Hashes what is written, and sends it in batches.
 struct ChunkSender<'a> {
     chunks: &'a mpsc::Sender<Chunk>,
     hash: digest::Context,
@@ -146,7 +154,7 @@ struct ChunkSender<'a> {
 
 impl Write for ChunkSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        let chunk = &bytes[..bytes.len().min(BATCH_BYTES)];
         self.hash.update(chunk);
         let sent = self.chunks.blocking_send(Ok(Bytes::copy_from_slice(chunk)));
         sent.map(|()| chunk.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
@@ -167,7 +175,7 @@ mod tests {
         let (sender, chunks) = mpsc::channel(2);
         (0..3).for_each(|_| written.try_send(Ok(Bytes::from("a"))).unwrap());
         forward(&mut unsent, &sender, Duration::from_millis(1)).await;
-        let mut backup = Backup { chunks, remaining_bytes: 3 };
+        let mut backup = Backup { chunks, batch: Bytes::new(), remaining_bytes: 3 };
         assert_eq!(backup.next().await, Ok(Some(Bytes::from("a"))));
         assert_eq!(backup.next().await, Err(Error::TimedOut));
     }

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use raft_storage::StorageError;
+use raft_storage::{Order, StorageError};
 
 use super::bolt::{Meta, Writer};
 use super::{
@@ -11,7 +11,9 @@ use super::{
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, written_version};
+use crate::mvcc::rows::{
+    Change, ChangeRow, VALUES, Value, Version, changes, corrupt, written_version,
+};
 use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
@@ -67,8 +69,21 @@ impl Export {
     pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
         self.meta.write(out)?;
         let rows = &*self.view.view;
-        let mut encode =
-            |key: &Bytes, version: Version| Ok(codec::key_value(version.to_kv(rows, key)?));
+        // Separate values are ordered by their change, like the backup. One scan with readahead is
+        // several times faster than a lookup for each.
+        let mut values = rows.scan(VALUES, &[], None, Order::Ascending);
+        let mut encode = |key: &Bytes, mut version: Version| {
+            if let Value::Separate { .. } = version.value {
+                let id = version.written.encode();
+                let row = values.find(|row| !matches!(row, Ok((at, _)) if at[..] < id[..]));
+                let is_it = |(at, value): &(Bytes, Bytes)| {
+                    at[..] == id[..] && value.len() == version.value_bytes()
+                };
+                let row = row.transpose()?.filter(is_it).ok_or_else(|| corrupt("values", &id))?;
+                version.value = Value::Inline(row.1);
+            }
+            Ok(codec::key_value(version.to_kv(rows, key)?))
+        };
         let meta = write_buckets(&self.view, &mut encode, Some(out))?;
         assert_eq!(meta, self.meta, "a view does not change");
         Ok(())
