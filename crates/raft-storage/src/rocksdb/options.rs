@@ -160,8 +160,6 @@ impl Setup {
         options.set_max_open_files(to_i32(self.options.max_open_files));
         options.set_bytes_per_sync(BYTES_PER_SYNC);
         options.set_max_manifest_file_size(MANIFEST_BYTES);
-        if let Ok(x) = std::env::var("XROCKS") {
-            options = options.get_options_from_string(x).unwrap();
         Ok(options)
     }
 
