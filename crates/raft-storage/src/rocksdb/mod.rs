@@ -64,7 +64,7 @@ use crate::state_store::{Checkpoint, Keyspace, Mutation, StateStore, StateView};
 
 pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig};
-pub use self::options::RocksOptions;
+pub use self::options::{RocksOptions, lower_compaction_priority};
 
 /// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";

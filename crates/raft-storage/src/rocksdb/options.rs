@@ -1,6 +1,6 @@
 //! RocksDB options.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options};
+use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Options};
 
 use crate::error::StorageError;
 
@@ -45,6 +45,28 @@ impl Default for RocksOptions {
             appended_keyspaces: Vec::new(),
             compactions_wait_for_space: false,
         }
+    }
+}
+
+/// Starts RocksDB's compaction thread with a lower CPU priority, so that it yields to commits and
+/// reads. All databases of a process share that thread, so this is for a program's `main`, before
+/// it opens one. It has no effect on other systems than Linux.
+///
+/// # Errors
+///
+/// If the priority cannot be changed, or no thread can be started.
+pub fn lower_compaction_priority() -> std::io::Result<()> {
+    /// RocksDB's own setting is 19, at which a busy machine starves compactions until writes stall.
+    const NICENESS: i32 = 10;
+    // A new thread inherits the priority of the thread that starts it.
+    let start_pool = || {
+        rustix::process::nice(NICENESS)?;
+        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
+        Ok(())
+    };
+    match cfg!(target_os = "linux") {
+        true => std::thread::Builder::new().spawn(start_pool)?.join().expect("it does not panic"),
+        false => Ok(()),
     }
 }
 

@@ -78,6 +78,10 @@ pub fn run(settings: Settings) -> ExitCode {
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     raise_file_limit();
+    #[cfg(feature = "rocksdb")]
+    if let Err(error) = raft_storage::rocksdb::lower_compaction_priority() {
+        tracing::warn!(%error, "failed to lower the priority of RocksDB's compactions");
+    }
     tokio::select! {
         found = discovery::find_initial_members(&mut settings) => found?,
         why = stop.requested() => {
