@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
+use kv_service::Client;
 use tokio::time::Sleep;
 use tonic::Status;
 use tower_service::Service;
@@ -33,6 +34,7 @@ use crate::{go_grpc, status};
 
 /// What the admission checks of all services share.
 pub struct Checks {
+    pub client: Client,
     pub authenticator: Arc<Authenticator>,
     pub metrics: Arc<Metrics>,
     /// The size limit of a message.
@@ -95,6 +97,10 @@ impl Checks {
         match self.metrics.methods().is_short(uri.path()) {
             true => call.set_open_request(uri.clone()),
             false => call.set_long_lived()?,
+        }
+        // As in etcd, a new member serves no client before it has caught up.
+        if !self.client.has_caught_up() && !uri.path().starts_with("/grpc.") {
+            Box::pin(self.client.ready()).await.map_err(status::of_error)?;
         }
         let anonymous = match self.authenticator.ignores(&request) {
             true => None,

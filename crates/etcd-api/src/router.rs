@@ -65,6 +65,7 @@ impl Routers {
         let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
         let context = Arc::new(context);
         let checks = Checks {
+            client: client.clone(),
             authenticator: Arc::clone(&authenticator),
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),

@@ -21,6 +21,7 @@ use raft_replica::membership::ChangePolicy;
 use raft_replica::{Builder, Observer, SettingNames, Threads, TransportFactory};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, SnapshotStore, StateMachine, StateStore, StorageError};
+use tokio_util::sync::CancellationToken;
 
 use crate::node::Node;
 
@@ -70,6 +71,8 @@ const FLAGS: SettingNames = SettingNames {
     name: "--name",
     initial_members: "--initial-cluster",
     advertise_peer: "--initial-advertise-peer-urls",
+    join: "--join",
+    relocate: "--relocate",
     join_existing: "--initial-cluster-state existing",
     force_new_cluster: "--force-new-cluster",
     peer_tls: "--peer-cert-file and --peer-key-file",
@@ -120,6 +123,11 @@ impl NodeBuilder {
         initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
         unnamed_initial_members();
         advertise_peer(urls: impl IntoIterator<Item = impl Into<String>>);
+        join(addresses: impl IntoIterator<Item = impl Display>);
+        bootstrap_member(name: impl Into<String>);
+        relocate(name: impl Into<String>, addresses: impl IntoIterator<Item = impl Display>);
+        leader_priority(priority: u32);
+        cancel_start_with(token: CancellationToken);
         join_existing();
         force_new_cluster();
         change_policy(policy: ChangePolicy);

@@ -1,5 +1,7 @@
 //! The status of a node, for operators and tests.
 
+use std::time::Duration;
+
 use crate::effect::RoleName;
 use crate::membership::Membership;
 use crate::raft::Raft;
@@ -54,6 +56,9 @@ pub struct PeerStatus {
     pub next: Index,
     /// What the leader is sending to the peer.
     pub state: PeerState,
+    /// For how many whole election timeouts the peer has not responded. The count starts when this
+    /// node becomes the leader, or the peer a member.
+    pub silent_timeouts: u32,
 }
 
 /// What a leader sends to a peer.
@@ -144,11 +149,13 @@ impl Raft {
             Role::Leader(leader) => Some(leader.peers.iter()),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
-        peers.into_iter().flatten().map(|(id, peer)| PeerStatus {
+        let timeouts = |time: Duration| time.div_duration_f32(self.config.election_timeout) as u32;
+        peers.into_iter().flatten().map(move |(id, peer)| PeerStatus {
             id: *id,
             matched: peer.matched,
             next: peer.next,
             state: peer.state(),
+            silent_timeouts: timeouts(self.now.since(peer.contact)),
         })
     }
 }

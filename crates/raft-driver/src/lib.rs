@@ -28,6 +28,7 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
+//! | [`join`], [`leader_priority`] | the decisions with which a cluster manages its members |
 
 pub mod apply_worker;
 mod config;
@@ -35,6 +36,8 @@ mod driver;
 mod error;
 pub mod fetch_worker;
 mod force_new_cluster;
+pub mod join;
+pub mod leader_priority;
 pub mod log_worker;
 #[cfg(feature = "planted-bugs")]
 mod planted;

@@ -5,9 +5,10 @@ use raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
 use raft_storage::LogWrite;
 
 use crate::error::Fatal;
+use crate::join::Probe;
 use crate::log_worker::LogWorker;
 
-/// A bug in the writes to the disks. Each copies a failure of a real system, or of a design for
+/// A bug in the writes to the disks, or in joining. Each copies a failure of a real system, or of a design for
 /// one; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
@@ -20,11 +21,22 @@ pub enum Bug {
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
     /// node's newest one.
     ResetsLogFirst,
+    /// A node with an empty directory takes the silence of the other nodes for proof that there is
+    /// no cluster yet.
+    BootstrapsWhenAlone,
+    /// A node with an empty directory takes the id of the member that has its name.
+    WipedKeepsId,
 }
 
 impl Bug {
     /// All bugs, in the order of the table in `docs/known-failures.md`.
-    pub const ALL: &[Bug] = &[Bug::LogBeforeHardState, Bug::KeepsVoteInMemory, Bug::ResetsLogFirst];
+    pub const ALL: &[Bug] = &[
+        Bug::LogBeforeHardState,
+        Bug::KeepsVoteInMemory,
+        Bug::ResetsLogFirst,
+        Bug::BootstrapsWhenAlone,
+        Bug::WipedKeepsId,
+    ];
 
     /// The name that selects the bug.
     pub fn name(self) -> &'static str {
@@ -32,6 +44,8 @@ impl Bug {
             Bug::LogBeforeHardState => "log-before-hard-state",
             Bug::KeepsVoteInMemory => "keeps-vote-in-memory",
             Bug::ResetsLogFirst => "resets-log-first",
+            Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
+            Bug::WipedKeepsId => "wiped-keeps-id",
         }
     }
 
@@ -41,6 +55,8 @@ impl Bug {
             Bug::LogBeforeHardState => 20,
             Bug::KeepsVoteInMemory => 31,
             Bug::ResetsLogFirst => 42,
+            Bug::BootstrapsWhenAlone => 61,
+            Bug::WipedKeepsId => 62,
         }
     }
 }
@@ -48,6 +64,14 @@ impl Bug {
 /// [`Bug::KeepsVoteInMemory`].
 pub(crate) fn without_vote(hard_state: HardState) -> HardState {
     HardState { vote: None, ..hard_state }
+}
+
+/// [`Bug::WipedKeepsId`].
+pub(crate) fn id_by_name(name: &str, probes: &[Probe]) -> Option<NodeId> {
+    probes.iter().find_map(|probe| match probe {
+        Probe::Member { members, .. } => Some(members.iter().find(|it| it.name == name)?.id),
+        Probe::Unreachable | Probe::Empty => None,
+    })
 }
 
 impl LogWorker {

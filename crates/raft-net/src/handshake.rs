@@ -51,6 +51,8 @@ pub struct Welcome {
     /// The newest format version that the cluster may use with it: its [`FORMAT_VERSION`], or an
     /// older one that its operator has set.
     pub format_version: u32,
+    /// The leader hands over to the member with the highest priority.
+    pub leader_priority: u32,
     /// The sender.
     pub sender: Identity,
 }
@@ -132,7 +134,7 @@ impl Identity {
     /// The response to a [`Hello`].
     pub fn welcome(&self) -> Welcome {
         let (protocol_version, format_version) = (PROTOCOL_VERSION, FORMAT_VERSION);
-        Welcome { protocol_version, format_version, sender: *self }
+        Welcome { protocol_version, format_version, leader_priority: 0, sender: *self }
     }
 
     /// Checks a node that connects. `recorded` is its storage id in the membership, if there is

@@ -38,7 +38,7 @@ pub use frame::{
 };
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
 pub use members::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, MemberChange,
-    MemberService, MemberStatus, member_label,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, JoinFuture, JoinRequest,
+    JoinStatus, MemberChange, MemberService, MemberStatus, member_label,
 };
 pub use transport::{Peer, Transport, TransportEvent};

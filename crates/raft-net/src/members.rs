@@ -135,6 +135,85 @@ pub type ChangeOutcome = Result<Changed, ChangeFailure>;
 /// A change in progress.
 pub type ChangeFuture = Pin<Box<dyn Future<Output = ChangeOutcome> + Send>>;
 
+/// A node's request to be a member at its current address. `raft_driver::join` describes how the
+/// leader decides.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinRequest {
+    /// The cluster that the node's data directory belongs to.
+    pub cluster: u64,
+    /// The member that the directory belongs to.
+    pub member: NodeId,
+    /// The id of the directory.
+    pub storage_id: u64,
+    /// The node's name.
+    pub name: String,
+    /// Its URLs for peers, sorted.
+    pub peer_urls: Vec<String>,
+    /// The node has caught up, and asks to be promoted.
+    pub wants_vote: bool,
+    /// The operator has asserted that no copy of the directory runs at the member's old address.
+    pub is_relocated: bool,
+}
+
+/// The response to a [`JoinRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinStatus {
+    /// The node is a voter at its address.
+    Voter,
+    /// The node is a learner at its address.
+    Learner,
+    /// The responder is not the leader.
+    NotLeader,
+    /// Another change is in progress, or the leader cannot commit.
+    Busy,
+    /// Other learners must catch up first.
+    OtherLearners,
+    /// A member with the node's name, id or URL is silent, but not for long enough.
+    RecentlyInUse,
+    /// Without the member that the node replaces, the responsive voters would be no quorum.
+    NoQuorum,
+    /// A member with the node's name, id or URL is responding to the leader.
+    InUse,
+    /// The member was removed.
+    Removed,
+    /// Another directory is recorded for the member.
+    OtherDirectory,
+    /// The name or a URL is invalid.
+    Invalid,
+}
+
+/// For the log of the node that asks.
+impl fmt::Display for JoinStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            JoinStatus::Voter => "this node is a voter",
+            JoinStatus::Learner => "this node is a learner, and is promoted once it has caught up",
+            JoinStatus::NotLeader => "no leader responds",
+            JoinStatus::Busy => "the leader is busy with another change, or has no quorum",
+            JoinStatus::OtherLearners => "another learner is catching up first",
+            JoinStatus::RecentlyInUse => {
+                "a member with this node's name, address or data directory was running recently"
+            }
+            JoinStatus::NoQuorum => "too few other members are running to replace this one",
+            JoinStatus::InUse => {
+                "a member with this node's name, address or data directory is running"
+            }
+            JoinStatus::Removed => {
+                "this member was removed from the cluster permanently; to join as a new member, \
+                 empty its data directory"
+            }
+            JoinStatus::OtherDirectory => {
+                "another data directory is recorded for this member; to replace the member, empty \
+                 this one"
+            }
+            JoinStatus::Invalid => "the name or a peer URL is invalid",
+        })
+    }
+}
+
+/// A [`JoinRequest`] in progress.
+pub type JoinFuture = Pin<Box<dyn Future<Output = JoinStatus> + Send>>;
+
 /// Serves membership requests from other members on the peer port.
 pub trait MemberService: Send + Sync {
     /// All members of this node's current membership.
@@ -148,4 +227,7 @@ pub trait MemberService: Send + Sync {
 
     /// Makes a change within the timeout, if this node is the leader.
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture;
+
+    /// Makes the changes that a node asks for, if this node is the leader.
+    fn join(&self, request: JoinRequest) -> JoinFuture;
 }

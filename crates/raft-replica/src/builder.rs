@@ -11,6 +11,7 @@ use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
 use raft_storage::{LogStore, SnapshotStore};
+use tokio_util::sync::CancellationToken;
 
 use crate::directory::DiskReserve;
 use crate::error::StartError;
@@ -112,7 +113,60 @@ impl<S> Builder<S> {
     /// This node's peer URLs, if they are configured separately from the initial members. The node
     /// bootstraps a cluster only if both settings resolve to the same addresses.
     pub fn advertise_peer<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
-        self.settings.advertised = urls.into_iter().map(Into::into).collect();
+        self.settings.advertised =
+            urls.into_iter().map(|url| membership::peer_url(url.into())).collect();
+        self
+    }
+
+    /// Makes the node manage its own membership, in the cluster that has a member at one of these
+    /// addresses, such as `10.0.0.1:2380`. It needs a unique [name](Builder::name) and
+    /// [its own address](Builder::advertise_peer), and ignores the initial members.
+    ///
+    /// - With an empty directory, the node is added as a learner, catches up and is promoted.
+    /// - If a member has its name but has been silent for five election timeouts, the node replaces
+    ///   that member. If the member is running, the start fails.
+    /// - With data and a new address, the node changes its member's address on the same conditions.
+    ///
+    /// The start waits for as long as there is no such cluster, or it has no quorum.
+    pub fn join<A: fmt::Display>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
+        self.settings.join_urls.extend(addresses.into_iter().map(membership::peer_url));
+        self.settings.joins |= !self.settings.join_urls.is_empty();
+        self
+    }
+
+    /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of
+    /// [`Builder::join`] report an empty directory. Give all nodes the same name and addresses, so
+    /// that they can share one configuration. The addresses must cover a node with data for as long
+    /// as the cluster exists.
+    pub fn bootstrap_member(mut self, name: impl Into<String>) -> Self {
+        self.settings.bootstrap_member = Some(name.into());
+        self
+    }
+
+    /// Sets the new address of a member, after so many members have moved that the rest have no
+    /// quorum. Give every member all new addresses. This asserts that no copy of a member's
+    /// directory runs at an old address; otherwise two leaders could be elected.
+    pub fn relocate<A: fmt::Display>(
+        mut self,
+        name: impl Into<String>,
+        addresses: impl IntoIterator<Item = A>,
+    ) -> Self {
+        let peer_urls = addresses.into_iter().map(membership::peer_url).collect();
+        self.settings.relocated.push(InitialMember { name: name.into(), peer_urls });
+        self
+    }
+
+    /// The leader hands over to the member with the highest priority, once that member has been
+    /// healthy and caught up for five election timeouts. The default is 0.
+    pub fn leader_priority(mut self, priority: u32) -> Self {
+        self.settings.peer_options.leader_priority = priority;
+        self
+    }
+
+    /// Once this token is cancelled, a start that is waiting for the cluster fails with
+    /// [`StartError::Cancelled`].
+    pub fn cancel_start_with(mut self, token: CancellationToken) -> Self {
+        self.settings.cancelled = token;
         self
     }
 

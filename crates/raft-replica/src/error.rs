@@ -51,6 +51,10 @@ pub enum StartError {
     /// The cluster to join does not know this node, or is unreachable.
     #[error("{0}")]
     Join(String),
+    /// The start was [cancelled](crate::Builder::cancel_start_with) while the node was waiting for
+    /// its cluster.
+    #[error("cancelled while waiting for the cluster")]
+    Cancelled,
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
     #[error("{0}")]
     NotForced(String),

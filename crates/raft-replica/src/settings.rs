@@ -13,6 +13,7 @@ use raft_net::socket::ListenAddress;
 use raft_net::{Identity, PeerAddress, Transport};
 use raft_storage::{LogStore, SnapshotStore, StorageError};
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use crate::directory::{self, DiskReserve, Owner};
 use crate::error::StartError;
@@ -34,6 +35,10 @@ pub struct Settings {
     /// The settings of all connections to peers.
     pub peer_options: Options,
     pub(crate) token: String,
+    pub(crate) join_urls: Vec<String>,
+    pub(crate) bootstrap_member: Option<String>,
+    pub(crate) relocated: Vec<InitialMember>,
+    pub(crate) cancelled: CancellationToken,
     pub(crate) initial_members: Vec<InitialMember>,
     pub(crate) stores_initial_member_names: bool,
     pub(crate) advertised: Vec<String>,
@@ -81,6 +86,8 @@ pub struct SettingNames {
     pub name: &'static str,
     pub initial_members: &'static str,
     pub advertise_peer: &'static str,
+    pub join: &'static str,
+    pub relocate: &'static str,
     pub join_existing: &'static str,
     pub force_new_cluster: &'static str,
     pub peer_tls: &'static str,
@@ -95,6 +102,8 @@ impl SettingNames {
         name: "`Builder::name`",
         initial_members: "`Builder::initial_members`",
         advertise_peer: "`Builder::advertise_peer`",
+        join: "`Builder::join`",
+        relocate: "`Builder::relocate`",
         join_existing: "`Builder::join_existing`",
         force_new_cluster: "`Builder::force_new_cluster`",
         peer_tls: "`Builder::peer_tls`",
@@ -110,6 +119,10 @@ impl Default for Settings {
             name: "default".to_owned(),
             data_dir: PathBuf::from("default.balsa"),
             token: "etcd-cluster".to_owned(),
+            join_urls: Vec::new(),
+            bootstrap_member: None,
+            relocated: Vec::new(),
+            cancelled: CancellationToken::new(),
             initial_members: Vec::new(),
             stores_initial_member_names: true,
             advertised: Vec::new(),
@@ -137,6 +150,45 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Checks the settings for joining and relocating. A node that joins by itself is its only
+    /// initial member.
+    pub(crate) fn prepare_joining(&mut self) -> Result<(), StartError> {
+        let names = self.names;
+        let fail = |text: String| Err(StartError::Config(text));
+        if self.join_urls.is_empty() && self.bootstrap_member.is_some() {
+            return fail(format!("a bootstrap member needs {}", names.join));
+        }
+        if self.join_urls.is_empty() && self.relocated.is_empty() {
+            return Ok(());
+        }
+        let setting = if self.join_urls.is_empty() { names.relocate } else { names.join };
+        if self.transport.is_some() || matches!(self.log, LogLocation::Custom(_)) {
+            return fail(format!("{setting} does not work with a custom transport or log store"));
+        }
+        if self.advertised.is_empty() {
+            return fail(format!("{setting} needs {}", names.advertise_peer));
+        }
+        if !self.join_urls.is_empty() {
+            let own = InitialMember { name: self.name.clone(), peer_urls: self.advertised.clone() };
+            self.initial_members = vec![own];
+        }
+        Ok(())
+    }
+
+    /// Whether the node needs a peer port from the start.
+    pub(crate) fn expects_peers(&self) -> bool {
+        self.initial_members.len() > 1 || !self.join_urls.is_empty()
+    }
+
+    /// Sleeps, unless the start is cancelled.
+    pub(crate) async fn wait(&self, runtime: &Handle, time: Duration) -> Result<(), StartError> {
+        let sleep = {
+            let _entered = runtime.enter();
+            tokio::time::sleep(time)
+        };
+        self.cancelled.run_until_cancelled(sleep).await.ok_or(StartError::Cancelled)
+    }
+
     /// The initial members. By default the node itself is the only one.
     pub(crate) fn all_initial_members(&self) -> Vec<InitialMember> {
         if !self.initial_members.is_empty() {
@@ -207,8 +259,8 @@ impl Settings {
     /// Checks that this node has certificates, if it needs them to reach an initial member.
     pub(crate) fn check_peer_tls(&self) -> Result<(), StartError> {
         let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
-        for url in self.initial_members.iter().flat_map(|initial_member| &initial_member.peer_urls)
-        {
+        let members = self.initial_members.iter().chain(&self.relocated);
+        for url in members.flat_map(|member| &member.peer_urls).chain(&self.join_urls) {
             if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
                 return Err(StartError::Config(format!(
                     "{url} needs TLS between peers: set {}",

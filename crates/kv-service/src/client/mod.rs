@@ -25,6 +25,7 @@ mod versions;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -186,6 +187,7 @@ impl Client {
             handle: Arc::clone(&node.handle),
             replica: node.replica.handle(),
             auth: NodeAuth::new(settings.auth, &reader),
+            has_caught_up: AtomicBool::new(members::has_published(&reader, node.handle.member)),
             reader,
             store,
             limits: settings.limits,
@@ -279,6 +281,8 @@ pub(crate) struct Inner {
     /// The runtime for background tasks.
     pub runtime: Handle,
     /// The threads for slow reads.
+    /// See [`Client::has_caught_up`].
+    has_caught_up: AtomicBool,
     read_threads: Handle,
     bulk_threads: Handle,
     /// Cancelled when the node stops. Then all watches end.
@@ -526,7 +530,16 @@ impl Client {
     ///
     /// If that takes longer than the timeout of a request.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.view(Consistency::Linearizable).await.map(|_| ())
+        self.view(Consistency::Linearizable).await?;
+        self.inner.has_caught_up.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether this member has ever been up to date, as shown by an earlier run or by
+    /// [`Client::ready`]. Until then its store may be empty, users included, so a server must not
+    /// respond from it.
+    pub fn has_caught_up(&self) -> bool {
+        self.inner.has_caught_up.load(Ordering::Relaxed)
     }
 
     /// The header for a response.

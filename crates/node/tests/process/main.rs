@@ -32,6 +32,7 @@ mod discovery;
 mod durability;
 mod failover;
 mod isolation;
+mod joining;
 mod leases;
 mod linearizable;
 mod logs;

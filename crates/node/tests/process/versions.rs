@@ -141,6 +141,13 @@ impl Peer for Upgraded {
         Err(other_version())
     }
 
+    async fn join(
+        &self,
+        _: Request<wire::JoinRequest>,
+    ) -> Result<Response<wire::JoinReply>, Status> {
+        Err(Status::unimplemented("not needed"))
+    }
+
     async fn change_members(
         &self,
         _: Request<wire::ChangeMembersRequest>,

@@ -5,6 +5,7 @@ mod cluster;
 mod fetch_worker;
 mod forwarded;
 mod install;
+mod join;
 mod log_worker;
 mod networks;
 mod new_cluster;

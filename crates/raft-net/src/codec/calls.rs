@@ -7,9 +7,10 @@ use wire::change_members_request::{Add, Change, Update};
 
 use super::{DecodeError, node, required};
 use crate::frame::Lane;
-use crate::handshake::{HandshakeError, Hello, Identity, Welcome, check_version};
+use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome, check_version};
 use crate::members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, MemberChange, MemberStatus,
+    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, JoinRequest, JoinStatus, MemberChange,
+    MemberStatus,
 };
 
 pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
@@ -62,6 +63,7 @@ pub(crate) fn welcome_to_wire(welcome: &Welcome) -> wire::Welcome {
         incarnation: welcome.sender.incarnation.0,
         storage_id: welcome.sender.storage_id,
         format_version: welcome.format_version,
+        leader_priority: welcome.leader_priority,
     }
 }
 
@@ -73,6 +75,7 @@ pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, Deco
             0 => welcome.protocol_version,
             version => version,
         },
+        leader_priority: welcome.leader_priority,
         sender: Identity {
             cluster: welcome.cluster,
             node: node(welcome.sender)?,
@@ -230,6 +233,68 @@ fn failure_from_wire(rejection: Rejection) -> Result<ChangeFailure, DecodeError>
         Rejection::NotEnoughStarted => ChangeRejection::NotEnoughStarted.into(),
         Rejection::LastVoter => ChangeRejection::LastVoter.into(),
         Rejection::Unhealthy => ChangeRejection::Unhealthy.into(),
+    })
+}
+
+pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
+    wire::JoinRequest {
+        protocol_version: PROTOCOL_VERSION,
+        cluster: request.cluster,
+        member: request.member.0,
+        storage_id: request.storage_id,
+        name: request.name,
+        peer_urls: request.peer_urls,
+        wants_vote: request.wants_vote,
+        relocated: request.is_relocated,
+    }
+}
+
+pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, DecodeError> {
+    Ok(JoinRequest {
+        cluster: request.cluster,
+        member: node(request.member)?,
+        storage_id: request.storage_id,
+        name: request.name,
+        peer_urls: request.peer_urls,
+        wants_vote: request.wants_vote,
+        is_relocated: request.relocated,
+    })
+}
+
+pub(crate) fn join_status_to_wire(status: JoinStatus) -> wire::join_reply::Status {
+    use wire::join_reply::Status;
+    match status {
+        JoinStatus::Voter => Status::Voter,
+        JoinStatus::Learner => Status::Learner,
+        JoinStatus::NotLeader => Status::NotLeader,
+        JoinStatus::Busy => Status::Busy,
+        JoinStatus::OtherLearners => Status::OtherLearners,
+        JoinStatus::RecentlyInUse => Status::RecentlyInUse,
+        JoinStatus::NoQuorum => Status::NoQuorum,
+        JoinStatus::InUse => Status::InUse,
+        JoinStatus::Removed => Status::Removed,
+        JoinStatus::OtherDirectory => Status::OtherDirectory,
+        JoinStatus::Invalid => Status::Invalid,
+    }
+}
+
+pub(crate) fn join_status_from_wire(
+    status: wire::join_reply::Status,
+) -> Result<JoinStatus, DecodeError> {
+    use wire::join_reply::Status;
+    Ok(match status {
+        Status::Unspecified => return Err(DecodeError::Missing("the status of a join request")),
+        Status::Voter => JoinStatus::Voter,
+        Status::Learner => JoinStatus::Learner,
+        Status::NotLeader => JoinStatus::NotLeader,
+        Status::Busy => JoinStatus::Busy,
+        Status::OtherLearners => JoinStatus::OtherLearners,
+        Status::RecentlyInUse => JoinStatus::RecentlyInUse,
+        Status::NoQuorum => JoinStatus::NoQuorum,
+        Status::InUse => JoinStatus::InUse,
+        Status::Removed => JoinStatus::Removed,
+        Status::OtherDirectory => JoinStatus::OtherDirectory,
+        Status::Invalid => JoinStatus::Invalid,
     })
 }
 

@@ -25,9 +25,10 @@ use crate::frame::{
 
 #[cfg(feature = "grpc")]
 pub(crate) use calls::{
-    change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, members_from_wire,
-    members_to_wire, outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire,
-    welcome_from_wire, welcome_to_wire,
+    change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, join_from_wire,
+    join_status_from_wire, join_status_to_wire, join_to_wire, members_from_wire, members_to_wire,
+    outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire, welcome_from_wire,
+    welcome_to_wire,
 };
 pub use proto::append::MAX_ENTRIES;
 

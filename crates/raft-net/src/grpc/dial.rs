@@ -39,6 +39,9 @@ pub enum DialError {
     /// The connection was refused, so no process is listening there.
     #[error("connection refused")]
     ConnectionRefused,
+    /// The node there has an empty data directory, and is looking for its cluster.
+    #[error("the node has no data yet")]
+    NoData,
     /// The connection failed or broke.
     #[error("{0}")]
     Unreachable(String),
@@ -358,6 +361,9 @@ pub(super) fn no_address() -> DialError {
 }
 
 pub(super) fn from_status(status: Status) -> DialError {
+    if (status.code(), status.message()) == super::empty::NO_DATA {
+        return DialError::NoData;
+    }
     // If the connection failed, the source says why; for example, a certificate was rejected.
     let cause = status.source().map(|source| format!(" ({})", why_unreachable(source)));
     let cause = cause.unwrap_or_default();

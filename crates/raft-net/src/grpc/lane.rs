@@ -22,15 +22,16 @@ use super::shared::Shared;
 use crate::Backoff;
 use crate::address::PeerAddress;
 use crate::frame::Lane;
+use crate::handshake::Welcome;
 use crate::tls::Tls;
 use crate::transport::TransportEvent;
 
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The connection of the urgent lane, for calls to the peer, and the format version from
+/// The connection of the urgent lane, for calls to the peer, and the peer's response to
 /// its handshake. `None` while that lane is not open.
-pub type OpenChannel = Arc<Mutex<Option<(Channel, u32)>>>;
+pub type OpenChannel = Arc<Mutex<Option<(Channel, Welcome)>>>;
 
 /// The task of a lane.
 pub struct LaneTask {
@@ -190,7 +191,7 @@ impl LaneTask {
         let stream = self.shared.opened(&session.welcome.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
-        self.set_channel(Some((session.channel.clone(), session.welcome.format_version)));
+        self.set_channel(Some((session.channel.clone(), session.welcome)));
         let why = tokio::select! {
             reply = session.replies.message() => match reply {
                 Ok(_) => "closed by the peer".to_owned(),
@@ -229,7 +230,7 @@ impl LaneTask {
         }
     }
 
-    fn set_channel(&self, channel: Option<(Channel, u32)>) {
+    fn set_channel(&self, channel: Option<(Channel, Welcome)>) {
         if self.lane == Lane::Urgent {
             *self.channel.lock().expect("lock is not poisoned") = channel;
         }

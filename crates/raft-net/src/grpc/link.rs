@@ -17,6 +17,7 @@ use super::shared::Shared;
 use crate::address::PeerAddress;
 use crate::codec;
 use crate::frame::{Frame, Lane};
+use crate::handshake::Welcome;
 use crate::members::member_label;
 use crate::transport::{Peer, TransportEvent};
 
@@ -153,10 +154,10 @@ impl Link {
         open.as_ref().map(|(channel, _)| channel.clone())
     }
 
-    /// The format version of the peer. `None` if there is no open connection.
-    pub fn format_version(&self) -> Option<u32> {
+    /// The peer's response to the handshake. `None` if there is no open connection.
+    pub fn welcome(&self) -> Option<Welcome> {
         let open = self.channel.lock().expect("lock is not poisoned");
-        open.as_ref().map(|(_, version)| *version)
+        open.as_ref().map(|(_, welcome)| *welcome)
     }
 
     /// Cuts the backoff short for all lanes that are waiting to reconnect.

@@ -12,7 +12,9 @@ use super::dial::{Call, DialError, connect, from_status};
 use crate::address::PeerAddress;
 use crate::codec;
 use crate::handshake::{Identity, PROTOCOL_VERSION};
-use crate::members::{ChangeFailure, ChangeOutcome, MemberChange, MemberStatus};
+use crate::members::{
+    ChangeFailure, ChangeOutcome, JoinRequest, JoinStatus, MemberChange, MemberStatus,
+};
 
 /// The caller waits this much longer for the outcome of a change than the leader.
 const EXTRA_WAIT: Duration = Duration::from_millis(500);
@@ -88,6 +90,31 @@ pub async fn fetch_members(
         Ok(ClusterMembers { cluster, responder: NodeId(responder), has_committed, members })
     };
     let limit = options.handshake_timeout;
+    timeout(limit, request).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
+}
+
+/// Sends a join request to the node at an address. Returns its response, with the members that it
+/// knows.
+///
+/// # Errors
+///
+/// If no member of the request's cluster responds within `limit`, or the response is invalid.
+pub async fn request_join(
+    options: &Options,
+    address: &PeerAddress,
+    request: JoinRequest,
+    limit: Duration,
+) -> Result<(JoinStatus, Vec<MemberStatus>), DialError> {
+    let options = &options.clone().bounded();
+    let request = async {
+        let mut client = connect(address, options).await?;
+        let reply = client.join(codec::join_to_wire(request)).await.map_err(from_status)?;
+        let reply = reply.into_inner();
+        Ok((
+            codec::join_status_from_wire(reply.status())?,
+            codec::members_from_wire(reply.members)?,
+        ))
+    };
     timeout(limit, request).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
 }
 

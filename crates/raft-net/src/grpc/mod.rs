@@ -30,6 +30,7 @@
 mod application;
 mod counters;
 mod dial;
+mod empty;
 mod headers;
 mod lane;
 mod link;
@@ -62,9 +63,10 @@ pub use application::{
 };
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};
+pub use empty::EmptyPort;
 pub use member_calls::{
     ChangeCall, ClusterMembers, LostDataDirectory, check_lost_data_directory, fetch_members,
-    request_change,
+    request_change, request_join,
 };
 pub use shared::EventSink;
 
@@ -114,6 +116,8 @@ pub struct Options {
     /// The newest format version that the cluster may use with this node. Peers learn it in the
     /// handshake. At most [`FORMAT_VERSION`].
     pub format_version: u32,
+    /// This node's priority for the leadership. Peers learn it in the handshake.
+    pub leader_priority: u32,
 }
 
 impl Default for Options {
@@ -133,6 +137,7 @@ impl Default for Options {
             drain_timeout: Duration::from_millis(500),
             tls: None,
             format_version: FORMAT_VERSION,
+            leader_priority: 0,
         }
     }
 }
@@ -202,7 +207,15 @@ impl GrpcTransport {
     /// The [`Options::format_version`] of a peer. `None` while it is not connected, since it may
     /// come back as another release.
     pub fn format_version(&self, peer: NodeId) -> Option<u32> {
-        self.shared.link(peer)?.format_version()
+        Some(self.shared.link(peer)?.welcome()?.format_version)
+    }
+
+    /// The [`Options::leader_priority`] of this node or a peer; `None` while it is not connected.
+    pub fn leader_priority(&self, member: NodeId) -> Option<u32> {
+        if member == self.shared.identity.node {
+            return Some(self.shared.options.leader_priority);
+        }
+        Some(self.shared.link(member)?.welcome()?.leader_priority)
     }
 
     /// How many incoming connections broke or did not speak valid HTTP.

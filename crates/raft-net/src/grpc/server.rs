@@ -31,8 +31,8 @@ use tower_service::Service as _;
 use super::application::{ApplicationService, Method, OpaqueCodec, check_cluster, check_version};
 use super::counters::PeerCounters;
 use super::headers::CheckedHeaders;
-use super::message_limit;
 use super::shared::{OpenStream, Shared};
+use super::{Options, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::{HandshakeError, Hello, Identity, Welcome};
@@ -83,8 +83,9 @@ impl peer_server::Peer for PeerService {
         let response = match self.check_hello(&hello) {
             Ok(()) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
-                let format_version = self.shared.options.format_version;
-                let welcome = Welcome { format_version, ..self.shared.identity.welcome() };
+                let Options { format_version, leader_priority, .. } = self.shared.options;
+                let welcome =
+                    Welcome { format_version, leader_priority, ..self.shared.identity.welcome() };
                 let welcome = codec::welcome_to_wire(&welcome);
                 let inbound = Inbound {
                     shared: Arc::clone(&self.shared),
@@ -145,6 +146,19 @@ impl peer_server::Peer for PeerService {
         let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
         let outcome = self.member_service.change(change, timeout).await;
         Ok(Response::new(codec::outcome_to_wire(outcome)))
+    }
+
+    async fn join(
+        &self,
+        request: Request<wire::JoinRequest>,
+    ) -> Result<Response<wire::JoinReply>, Status> {
+        let request = request.into_inner();
+        check_version(request.protocol_version)?;
+        check_cluster(self.shared.identity.cluster, request.cluster)?;
+        let request = codec::join_from_wire(request).map_err(invalid)?;
+        let status = codec::join_status_to_wire(self.member_service.join(request).await).into();
+        let members = codec::members_to_wire(self.member_service.members());
+        Ok(Response::new(wire::JoinReply { status, members }))
     }
 }
 

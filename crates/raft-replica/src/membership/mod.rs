@@ -111,7 +111,7 @@ pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
 
 /// Encodes the name and the URLs as a [`Member::context`], one per line. None of them contains a
 /// line break.
-fn encode(initial_member: &InitialMember) -> Bytes {
+pub(crate) fn encode(initial_member: &InitialMember) -> Bytes {
     let mut urls = initial_member.peer_urls.clone();
     urls.sort();
     let mut lines = vec![initial_member.name.clone()];

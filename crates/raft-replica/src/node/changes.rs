@@ -13,20 +13,22 @@
 //! it. This spares the cluster an election timeout.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
+use raft_driver::join::{self, Decision};
+use raft_driver::leader_priority::LeaderPriority;
 use raft_driver::request::{NotDone, RequestError};
 use raft_net::grpc::{ChangeCall, request_change};
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, MemberChange,
-    MemberService, MemberStatus,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, JoinFuture, JoinRequest,
+    JoinStatus, MemberChange, MemberService, MemberStatus,
 };
 
 use super::handle::{NodeHandle, RETRY_BACKOFF};
-use crate::membership::peers;
 use crate::membership::rules::{self, Cluster};
+use crate::membership::{self, InitialMember, peers};
 use crate::replica::CallError;
 
 /// How often to poll whether a change is durable.
@@ -114,6 +116,73 @@ impl<R: Send + 'static> NodeHandle<R> {
         }
         let members = self.records.members(&self.replica.status().membership);
         Ok(Changed { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
+    }
+
+    /// Makes the changes that a node asks for, if this node is the leader.
+    async fn join_as_leader(&self, mut request: JoinRequest) -> JoinStatus {
+        let name = &request.name;
+        let is_valid =
+            (1..=rules::MAX_URL_BYTES).contains(&name.len()) && !name.contains(char::is_control);
+        match rules::checked_urls(&request.peer_urls) {
+            Ok(urls) if is_valid => request.peer_urls = urls,
+            _ => return JoinStatus::Invalid,
+        }
+        if self.replica.leadership().borrow().role != RoleName::Leader {
+            return JoinStatus::NotLeader;
+        }
+        let Ok(_lock) = self.change_lock.try_lock() else { return JoinStatus::Busy };
+        let own =
+            InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
+        loop {
+            // This confirms the leadership, and applies the names that members have published.
+            let is_current = self.replica.read_index(self.election_timeout).await.is_ok();
+            let status = self.replica.status();
+            let (true, Ok(members)) = (is_current, self.records.members(&status.membership)) else {
+                return JoinStatus::Busy;
+            };
+            let max_learners = self.policy.max_learners;
+            let cluster = join::Cluster { status: &status, members: &members, max_learners };
+            let steps = match join::decide(&request, membership::encode(&own), cluster) {
+                Decision::Respond(status) => return status,
+                Decision::Change(steps) => steps,
+            };
+            for step in &steps {
+                let (change, member) = match step {
+                    Step::AddLearner { id, .. } => ("add as learner", id),
+                    Step::Promote(id) => ("promote", id),
+                    Step::Remove(id) => ("remove, since it is gone and replaced", id),
+                    Step::SetContext { id, .. } => ("change address", id),
+                    _ => continue,
+                };
+                let (member, urls) = (format!("{member:x}"), own.peer_urls.join(","));
+                tracing::info!(
+                    member,
+                    change,
+                    own.name,
+                    urls,
+                    "proposing change for a joining node"
+                );
+            }
+            let change = Change::Steps { steps, leave: Leave::Auto };
+            if self.replica.change_membership(change, self.timeout).await.is_err() {
+                return JoinStatus::Busy;
+            }
+        }
+    }
+
+    /// Hands the leadership to members with a higher priority, until the node has ended.
+    pub(crate) async fn follow_leader_priorities(self: Arc<Self>) {
+        let mut priorities = LeaderPriority::default();
+        while !self.replica.has_ended() {
+            self.sleep(self.election_timeout).await;
+            let priority = |member| self.transport.upgrade()?.leader_priority(member);
+            let Some(to) = priorities.check(&self.replica.status(), priority) else { continue };
+            let next = format!("{to:x}");
+            match self.replica.transfer_leadership(Some(to), self.timeout).await {
+                Ok(_) => tracing::info!(next, "leadership transferred to a higher priority"),
+                Err(error) => tracing::warn!(next, %error, "leader transfer failed"),
+            }
+        }
     }
 
     /// Waits until a membership that includes `member` is durable on this node.
@@ -205,6 +274,16 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
 
     fn is_removed(&self, id: NodeId) -> bool {
         self.0.upgrade().is_some_and(|node| node.records.is_removed(id))
+    }
+
+    fn join(&self, request: JoinRequest) -> JoinFuture {
+        let node = self.0.upgrade();
+        Box::pin(async move {
+            match node {
+                Some(node) => node.join_as_leader(request).await,
+                None => JoinStatus::NotLeader,
+            }
+        })
     }
 
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {

@@ -43,6 +43,7 @@ pub struct NodeHandle<R> {
     /// The settings of connections to peers.
     pub peer_options: Options,
     pub(crate) records: Arc<dyn MemberRecords>,
+    pub(crate) election_timeout: Duration,
 }
 
 /// Reads what a node's state records about the members of its cluster.

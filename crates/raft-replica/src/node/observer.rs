@@ -7,9 +7,9 @@ use std::time::Duration;
 use raft_core::{Membership, NodeId};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
-use raft_net::{Peer, Transport, member_label};
+use raft_net::{Peer, PeerAddress, Transport, member_label};
 
-use crate::membership::peers;
+use crate::membership::{InitialMember, peers};
 use crate::replica::{Observer, Span, lock};
 use crate::settings::{SettingNames, Settings};
 
@@ -24,6 +24,8 @@ pub struct NodeObserver {
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
+    /// Addresses that the membership may not have yet.
+    relocated: Vec<InitialMember>,
 }
 
 /// A snapshot offer from the leader.
@@ -49,6 +51,7 @@ impl NodeObserver {
             offer: Mutex::default(),
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
+            relocated: settings.relocated.clone(),
         }
     }
 
@@ -76,6 +79,13 @@ impl NodeObserver {
                 name.clone_from(&peer.name);
             }
             peer.name.clone_from(name);
+            let relocated = self.relocated.iter().filter(|member| member.name == peer.name);
+            let mut addresses: Vec<PeerAddress> =
+                relocated.flat_map(|it| &it.peer_urls).filter_map(|url| url.parse().ok()).collect();
+            // The setting may be left over from before another move, so keep the recorded ones.
+            peer.addresses.retain(|recorded| !addresses.contains(recorded));
+            addresses.append(&mut peer.addresses);
+            peer.addresses = addresses;
         }
         peers
     }

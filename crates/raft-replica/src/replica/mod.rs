@@ -329,6 +329,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.shared.is_stopping()
     }
 
+    /// Like [`Replica::stop`], but does not wait.
+    pub(crate) fn begin_stop(&self) {
+        self.shared.stop();
+    }
+
     /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
     /// of data that the state machine has deleted since the last snapshot. If `is_space_short`,
     /// entries that are kept for members that are catching up are purged too.

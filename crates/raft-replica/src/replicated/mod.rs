@@ -334,8 +334,9 @@ impl<S: Replicated> Builder<S> {
         self
     }
 
-    /// Starts the node. If there are other [initial members](Builder::initial_members), it listens
-    /// for peers on its own address in that list, unless [`Builder::listen_peer`] sets another one.
+    /// Starts the node. If it [joins](Builder::join) or there are other
+    /// [initial members](Builder::initial_members), it listens for peers on its own address, unless
+    /// [`Builder::listen_peer`] sets another one.
     /// On return the node is running, but there may be no leader yet; writes and reads wait for
     /// one.
     ///
@@ -345,7 +346,8 @@ impl<S: Replicated> Builder<S> {
     pub async fn start(self) -> Result<ReplicatedNode<S>, StartError> {
         let Builder { mut settings, initial_state } = self;
         let runtime = NodeRuntime::new()?;
-        if settings.listen_peer.is_empty() && settings.initial_members.len() > 1 {
+        settings.prepare_joining()?;
+        if settings.listen_peer.is_empty() && settings.expects_peers() {
             let own = settings.own_initial_member()?;
             let find = move || own.peer_urls.iter().map(listen_address).collect();
             let addresses = runtime.blocking::<Vec<_>, StartError>(find).await?;

@@ -15,7 +15,7 @@ use raft_net::{Identity, member_label};
 use raft_storage::StorageError;
 use raft_storage::files::{Files as _, OsFiles};
 
-use super::join::query_peers;
+use super::initial_members::query_peers;
 use crate::error::StartError;
 use crate::membership::{self, peers};
 use crate::node::NodeHandle;

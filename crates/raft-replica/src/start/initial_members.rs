@@ -1,4 +1,5 @@
-//! Finds out which cluster a node with an empty data directory belongs to.
+//! Finds out from the list of initial members which cluster a node with an empty data directory
+//! belongs to. This is etcd's way; `join.rs` needs no such list.
 //!
 //! **Joining.** The cluster has assigned an id to the added member. The new node fetches the member
 //! list from the members in its settings, and finds itself by its peer URLs. As in etcd, its
@@ -31,14 +32,47 @@ use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings};
 
-/// Fetches this node's id from the other members, and returns it with the member list.
-pub async fn find_own_id(
+/// How long a joining node waits for one response, as in etcd, and for how long it retries.
+const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const SLOW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fetches this node's id from the other members, and returns it with the member list. Retries
+/// while they are slow.
+pub async fn wait_for_own_id(
     runtime: &Handle,
     settings: &Settings,
     own: &InitialMember,
 ) -> Result<(Owner, ClusterMembers), StartError> {
-    let mut responses =
-        query_initial_members(runtime, &settings.peer_options, &settings.initial_members, own);
+    let began = Instant::now();
+    let (owner, reported) = loop {
+        let mut may_be_slow = false;
+        match find_own_id(runtime, settings, own, &mut may_be_slow).await {
+            Err(error) if may_be_slow && began.elapsed() < SLOW_CLUSTER_TIMEOUT => {
+                tracing::warn!(%error, "cannot join yet; retrying");
+                settings.wait(runtime, settings.election_timeout).await?;
+            }
+            found => break found?,
+        }
+    };
+    // If the others are waiting for this node to bootstrap with them, no leader can send it the
+    // membership.
+    let initial = settings.bootstrap_owner()?;
+    let is_forming =
+        !reported.has_committed && (initial.cluster, initial.node) == (owner.cluster, owner.node);
+    Ok((if is_forming { initial } else { owner }, reported))
+}
+
+/// One attempt of [`wait_for_own_id`]. Sets `may_be_slow` if a member that may be running did not
+/// respond.
+async fn find_own_id(
+    runtime: &Handle,
+    settings: &Settings,
+    own: &InitialMember,
+    may_be_slow: &mut bool,
+) -> Result<(Owner, ClusterMembers), StartError> {
+    let options =
+        Options { handshake_timeout: SLOW_RESPONSE_TIMEOUT, ..settings.peer_options.clone() };
+    let mut responses = query_initial_members(runtime, &options, &settings.initial_members, own);
     let mut failures = Vec::new();
     let mut mismatch = None;
     while let Some(response) = responses.join_next().await {
@@ -50,11 +84,15 @@ pub async fn find_own_id(
                     Err(why) => mismatch = Some(why),
                 }
             }
-            Ok((Err(error), address)) => failures.push(format!("{}: {error}", address.url())),
+            Ok((Err(error), address)) => {
+                *may_be_slow |= error != DialError::ConnectionRefused;
+                failures.push(format!("{}: {error}", address.url()));
+            }
             Err(error) => failures.push(error.to_string()),
         }
     }
     if let Some(why) = mismatch {
+        *may_be_slow = false;
         return Err(StartError::Join(format!("error validating peerURLs: {why}")));
     }
     failures.sort();
@@ -220,9 +258,18 @@ impl Bootstrap {
         let Bootstrap { options, initial_members, own, owner, names } = self;
         let mut responses = query_initial_members(runtime, options, initial_members, own);
         while let Some(response) = responses.join_next().await {
-            if let Ok((Ok(reported), address)) = response
-                && let Some(first) = steps_before_joining(&reported, own, owner, names)
-            {
+            let Ok((Ok(reported), address)) = response else { continue };
+            if is_replaced_in_place(&reported, own, owner) {
+                tracing::warn!(
+                    other_cluster = format!("{:x}", reported.cluster),
+                    at = address.url(),
+                    "another cluster runs at the address of an initial member. This node \
+                     bootstraps a new, empty one, which is ready once a majority of the initial \
+                     members has done the same. To keep the old cluster instead, start this node \
+                     with an empty data directory and {}",
+                    names.join
+                );
+            } else if let Some(first) = steps_before_joining(&reported, own, owner, names) {
                 return Err(StartError::Join(format!(
                     "the cluster {:x} is already running, as its member at {} reports: \
                      {first}start this member with {}",
@@ -234,6 +281,14 @@ impl Bootstrap {
         }
         Ok(())
     }
+}
+
+/// Whether an operator is replacing the cluster in `reported` with a new one at the same addresses:
+/// the ids differ, and its member at this node's address is not one that waits for its first start.
+fn is_replaced_in_place(reported: &ClusterMembers, own: &InitialMember, owner: &Owner) -> bool {
+    let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
+    reported.cluster != owner.cluster
+        && reported.members.iter().any(|it| is_own(&it.peer_urls) && !it.name.is_empty())
 }
 
 /// Returns what an operator must do before this node can join the running cluster in `reported`.
@@ -277,7 +332,8 @@ pub async fn is_dir_abandoned(
         return false;
     }
     // Without a response, the directory's cluster may still form.
-    let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own).await else {
+    let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own, &mut false).await
+    else {
         return false;
     };
     if !reported.has_committed || (joined.node, joined.cluster) == (identity.node, identity.cluster)

@@ -9,6 +9,7 @@
 //! ```
 
 mod force_new_cluster;
+mod initial_members;
 mod join;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 use raft_net::grpc::{ApplicationService, GrpcTransport};
-use raft_net::listener::Encryption;
+use raft_net::listener::{Encryption, Listener};
 use raft_net::socket::{BoundSocket, ListenAddress};
 use raft_net::tls::Tls;
 use raft_net::{Identity, MemberService};
@@ -36,6 +37,7 @@ use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserve
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{LogLocation, Settings};
+use join::{Admission, Applicant};
 
 /// The log retained for members that are catching up is capped at the disk size divided by this
 /// number.
@@ -57,6 +59,7 @@ pub struct Opened {
     /// The id of the log directory; `None` for a custom log store.
     storage_id: Option<u64>,
     sockets: PeerSockets,
+    applicant: Option<Applicant>,
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
 }
@@ -71,6 +74,7 @@ pub struct Started<R> {
     sockets: PeerSockets,
     own: InitialMember,
     owner: Owner,
+    applicant: Option<Applicant>,
     /// Whether this start forces a new single-member cluster.
     is_forced: bool,
 }
@@ -93,15 +97,21 @@ pub(crate) async fn open(
     mut settings: Settings,
     runtime: NodeRuntime,
 ) -> Result<Opened, StartError> {
+    settings.prepare_joining()?;
     settings.initial_members = settings.all_initial_members();
     let mut own = settings.own_initial_member()?;
     settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = settings.needs_initial_members()?;
+    let joins_by_itself = !settings.join_urls.is_empty();
     let (owner, others) = match is_new && settings.joins {
+        true if joins_by_itself => {
+            (join::find_owner(&runtime.handle(), &mut settings).await?, Vec::new())
+        }
         true => {
-            let (owner, reported) = join::find_own_id(&runtime.handle(), &settings, &own).await?;
+            let (owner, reported) =
+                initial_members::wait_for_own_id(&runtime.handle(), &settings, &own).await?;
             (owner, peers_of(&reported.members))
         }
         false => {
@@ -116,14 +126,17 @@ pub(crate) async fn open(
     if is_new {
         let handle = runtime.handle();
         let (bootstrap_check, peer_check) = tokio::join!(
-            join::check_bootstrap(&handle, &settings, &own, &owner),
-            join::check_unknown_to_peers(&runtime, &settings, &identity, others)
+            initial_members::check_bootstrap(&handle, &settings, &own, &owner),
+            initial_members::check_unknown_to_peers(&runtime, &settings, &identity, others)
         );
         bootstrap_check.and(peer_check)?;
     }
 
     let location = std::mem::take(&mut settings.log);
     let is_in_memory = matches!(location, LogLocation::Memory);
+    if is_in_memory {
+        settings.log = LogLocation::Memory;
+    }
     let (log, storage_id) = match location {
         LogLocation::Directory => {
             let (data_dir, owner) = (settings.data_dir.clone(), owner.clone());
@@ -142,7 +155,7 @@ pub(crate) async fn open(
         directory::use_restored(&settings.data_dir)?;
     }
     let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
-    let first_membership = log.recovered().log.membership();
+    let first_membership = &log.recovered().log.membership().clone();
     if is_unused
         && !settings.stores_initial_member_names
         && first_membership.members.contains_key(&owner.node)
@@ -157,15 +170,29 @@ pub(crate) async fn open(
             membership::members(first_membership).into_iter().map(named).collect();
         own = settings.own_initial_member()?;
     }
-    if is_unused && !is_new && join::is_dir_abandoned(&runtime, &settings, &own, &identity).await {
+    // A custom log store has no id, so use the member id instead.
+    identity.storage_id = storage_id.unwrap_or(identity.node.0);
+    let applies = joins_by_itself || (!is_new && !settings.relocated.is_empty());
+    let mut applicant = applies.then(|| Applicant::new(&settings, &identity, first_membership));
+    let starts_over = match &mut applicant {
+        Some(applicant) => {
+            let is_unused = is_unused && first_membership.members.is_empty();
+            let admission =
+                applicant.admit(&runtime.handle(), &settings, identity, is_unused).await?;
+            matches!(admission, Admission::StartOver)
+        }
+        None if is_new || !is_unused => false,
+        None => initial_members::is_dir_abandoned(&runtime, &settings, &own, &identity).await,
+    };
+    if starts_over {
         // The directory has no entries, and belongs to a removed member or to a cluster that never
         // formed. Clear it, and start over as a new member.
         drop((log, sockets));
-        directory::clear(&settings.data_dir)?;
+        if !is_in_memory {
+            directory::clear(&settings.data_dir)?;
+        }
         return Box::pin(open(settings, runtime)).await;
     }
-    // A custom log store has no id, so use the member id instead.
-    identity.storage_id = storage_id.unwrap_or(identity.node.0);
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
         None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
@@ -183,6 +210,7 @@ pub(crate) async fn open(
         identity,
         storage_id,
         sockets,
+        applicant,
         log,
         snapshots,
     })
@@ -270,13 +298,23 @@ impl Opened {
             transport: net.grpc(),
             peer_options: settings.peer_options.clone(),
             records,
+            election_timeout: settings.election_timeout,
         });
         if let Some(transport) = net.transport() {
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
         }
         let node = RunningNode { replica, handle, observer, net, runtime };
-        Ok(Started { node, report, settings, sockets, own, owner, is_forced })
+        Ok(Started {
+            node,
+            report,
+            settings,
+            sockets,
+            own,
+            owner,
+            applicant: self.applicant,
+            is_forced,
+        })
     }
 }
 
@@ -296,17 +334,24 @@ impl<R: Send + 'static> Started<R> {
         self,
         application: Option<Arc<dyn ApplicationService>>,
     ) -> Result<RunningNode<R>, StartError> {
-        let Started { node, settings, sockets, own, owner, is_forced, .. } = self;
+        let Started { node, settings, sockets, own, owner, applicant, is_forced, .. } = self;
         let listening = async {
             if is_forced {
                 force_new_cluster::finish(&settings, &node.handle).await?;
             }
             if let Net::Grpc(transport) = &node.net {
                 let (runtime, tls) = (node.runtime.handle(), settings.peer_options.tls.as_ref());
-                let members = NodeMemberService(Arc::downgrade(&node.handle));
-                sockets.serve(transport, tls, members, application, &runtime)?;
-                let bootstrap = join::Bootstrap::new(&settings, own, owner);
-                runtime.spawn(bootstrap.watch_for_other_cluster(node.replica.handle()));
+                let members: Arc<dyn MemberService> =
+                    Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
+                sockets.listen(tls, &runtime, |listener| {
+                    transport.serve(listener, Arc::clone(&members), application.clone())
+                })?;
+                runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
+                let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);
+                match applicant {
+                    Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
+                    None => runtime.spawn(bootstrap.watch_for_other_cluster(node.replica.handle())),
+                };
             }
             Ok(())
         };
@@ -442,7 +487,7 @@ impl PeerSockets {
         if settings.transport.is_some() {
             return Ok(PeerSockets(Vec::new()));
         }
-        if settings.listen_peer.is_empty() && settings.initial_members.len() > 1 {
+        if settings.listen_peer.is_empty() && settings.expects_peers() {
             let text = "a node with peers needs a peer listen address";
             return Err(StartError::Config(text.to_owned()));
         }
@@ -463,23 +508,17 @@ impl PeerSockets {
         self.0.is_empty()
     }
 
-    /// Listens and serves the connections of peers.
-    fn serve<R: Send + 'static>(
+    /// Starts listening, and passes each listener to `serve`.
+    fn listen(
         self,
-        transport: &GrpcTransport,
         tls: Option<&Tls>,
-        service: NodeMemberService<R>,
-        application: Option<Arc<dyn ApplicationService>>,
         runtime: &Handle,
+        serve: impl Fn(Listener) -> io::Result<()>,
     ) -> Result<(), StartError> {
-        let service: Arc<dyn MemberService> = Arc::new(service);
         let _entered = runtime.enter();
         for (address, socket, encryption) in self.0 {
             let listener = socket.listen(BACKLOG).and_then(|plain| plain.with_tls(tls, encryption));
-            let served = listener.and_then(|listener| {
-                transport.serve(listener, Arc::clone(&service), application.clone())
-            });
-            served.map_err(|error| StartError::Listen { address, error })?;
+            listener.and_then(&serve).map_err(|error| StartError::Listen { address, error })?;
         }
         Ok(())
     }

@@ -312,6 +312,7 @@ mod tests {
             matched: Index(matched),
             next: Index(matched + 1),
             state: PeerState::Replicate,
+            silent_timeouts: 0,
         };
         Status { peers: vec![peer], ..status(1, RoleName::Leader, 2, 2) }
     }

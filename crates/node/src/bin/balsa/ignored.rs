@@ -20,6 +20,10 @@ struct Ignored {
 
 /// Logs a warning for each ignored flag whose value differs from the actual one.
 pub async fn warn(settings: &Settings, client: &Client) {
+    if !settings.joining.urls.is_empty() || !settings.joining.relocated.is_empty() {
+        // Such a node changes its address itself, and has no use for the other flags.
+        return;
+    }
     let header = client.header();
     let members = match client.members(Consistency::Serializable).await {
         Ok(members) => members,

@@ -16,6 +16,7 @@ use balsa::{
 use raft_core::StopReason;
 use raft_driver::Fatal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
 use crate::flags::{ClusterState, Settings, Sockets};
 use crate::{discovery, help, ignored};
@@ -101,11 +102,13 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         .with_tls("client", client_tls.as_ref())
         .with_tls("peer", peer_tls.as_ref());
     let metrics = Arc::new(metrics);
-    let mut starting = pin!(start(&settings, peer_tls, Arc::clone(&metrics)));
+    let cancel = CancellationToken::new();
+    let mut starting = pin!(start(&settings, peer_tls, Arc::clone(&metrics), cancel.clone()));
     let node = tokio::select! {
         node = &mut starting => node?,
         why = stop.requested() => {
             tracing::info!(why, "stopping before the node is up");
+            cancel.cancel();
             return Ok(stop_in_time(stop_after_start(starting), &mut stop).await);
         }
     };
@@ -195,6 +198,7 @@ async fn start(
     settings: &Settings,
     peer_tls: Option<Tls>,
     metrics: Arc<Metrics>,
+    cancel: CancellationToken,
 ) -> Result<Node, StartError> {
     let mut builder = Node::builder()
         .name(&settings.name)
@@ -202,6 +206,9 @@ async fn start(
         .cluster_token(&settings.token)
         .client_urls(&settings.client_urls)
         .advertise_peer(&settings.advertised)
+        .join(&settings.joining.urls)
+        .leader_priority(settings.joining.leader_priority)
+        .cancel_start_with(cancel)
         .heartbeat_interval(settings.heartbeat_interval)
         .election_timeout(settings.election_timeout)
         .pre_vote(settings.pre_vote)
@@ -231,6 +238,12 @@ async fn start(
     }
     for initial_member in &settings.initial_members {
         builder = builder.initial_member(&initial_member.name, &initial_member.peer_urls);
+    }
+    if let Some(name) = &settings.joining.bootstrap_member {
+        builder = builder.bootstrap_member(name);
+    }
+    for member in &settings.joining.relocated {
+        builder = builder.relocate(&member.name, &member.peer_urls);
     }
     if settings.discovery.is_some() {
         builder = builder.unnamed_initial_members();

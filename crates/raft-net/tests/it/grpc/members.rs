@@ -50,6 +50,10 @@ impl MemberService for TestMembers {
         id == REMOVED
     }
 
+    fn join(&self, _: raft_net::JoinRequest) -> raft_net::JoinFuture {
+        Box::pin(async { raft_net::JoinStatus::NotLeader })
+    }
+
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {
         assert_eq!(timeout, Duration::from_secs(3), "the time that was given");
         self.received.lock().expect("lock is not poisoned").push(change.clone());

@@ -89,6 +89,7 @@ impl peer_server::Peer for Service {
         let welcome = wire::Welcome {
             protocol_version: PROTOCOL_VERSION,
             format_version: 0,
+            leader_priority: 0,
             cluster: self.identity.cluster,
             sender: self.identity.node.0,
             incarnation: self.identity.incarnation.0,
@@ -123,6 +124,13 @@ impl peer_server::Peer for Service {
         _request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersReply>, Status> {
         Err(Status::unimplemented("not used in tests"))
+    }
+
+    async fn join(
+        &self,
+        _: Request<wire::JoinRequest>,
+    ) -> Result<Response<wire::JoinReply>, Status> {
+        Err(Status::unimplemented("not needed"))
     }
 
     async fn change_members(

@@ -73,6 +73,10 @@ impl MemberService for NoMembers {
         false
     }
 
+    fn join(&self, _: raft_net::JoinRequest) -> raft_net::JoinFuture {
+        Box::pin(async { raft_net::JoinStatus::NotLeader })
+    }
+
     fn change(&self, _: MemberChange, _: Duration) -> ChangeFuture {
         Box::pin(async { Err(ChangeFailure::NotMade) })
     }

@@ -11,6 +11,7 @@ mod args;
 mod dev;
 mod discovery;
 mod file;
+mod join;
 mod settings;
 pub mod table;
 mod tls;

@@ -13,6 +13,7 @@ use raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::args::FlagError;
 use super::discovery::Discovery;
+use super::join::{Joining, default_peer_urls};
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};
 
@@ -57,6 +58,8 @@ pub struct Settings {
     /// Where to discover the other initial members. Until then, `initial_members` has only this
     /// one.
     pub discovery: Option<Discovery>,
+    /// How the node manages its own membership.
+    pub joining: Joining,
     /// The token that distinguishes clusters with the same addresses.
     pub token: String,
     /// Which of the bootstrap-only flags are set.
@@ -176,6 +179,8 @@ pub enum LogFormat {
 impl Settings {
     /// Reads and validates the flags.
     pub fn new(values: &Values) -> Result<Settings, FlagError> {
+        let joining = Joining::read(values)?;
+        let values = &values.with(default_peer_urls(values)?);
         let name = values.text("name").to_owned();
         if name.is_empty() {
             return Err(FlagError::invalid("name", "", "a name is required"));
@@ -189,7 +194,7 @@ impl Settings {
             "" => (format!("{name}.balsa"), Some(PathBuf::from(format!("{name}.etcd")))),
             directory => (directory.to_owned(), None),
         };
-        let discovery = Discovery::read(values)?;
+        let discovery = Discovery::read(values)?.filter(|_| joining.urls.is_empty());
         Ok(Settings {
             data_dir: PathBuf::from(data_dir),
             etcd_data_dir,
@@ -202,9 +207,10 @@ impl Settings {
             client_urls: client_urls(values)?,
             advertised: advertised.iter().map(Url::to_string).collect(),
             initial_members: match discovery {
-                Some(_) => vec![InitialMember::new(name.clone(), &advertised)],
-                None => initial_members(values, &name, &advertised)?,
+                None if joining.urls.is_empty() => initial_members(values, &name, &advertised)?,
+                _ => vec![InitialMember::new(name.clone(), &advertised)],
             },
+            joining,
             discovery,
             token: values.text("initial-cluster-token").to_owned(),
             given: NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect(),
@@ -572,6 +578,20 @@ pub fn initial_members(
     if text.is_empty() {
         return single_member(values, name, advertised);
     }
+    let members = parse_members(values, "initial-cluster")?;
+    match members.iter().any(|member| member.name == name) {
+        true => Ok(members),
+        false => fault(format!("it does not have the member {name:?} given by --name")),
+    }
+}
+
+/// Reads a flag of the form `name=url,name=url`.
+pub(super) fn parse_members(
+    values: &Values,
+    flag: &'static str,
+) -> Result<Vec<InitialMember>, FlagError> {
+    let text = values.text(flag);
+    let fault = |why: String| Err(FlagError::invalid(flag, text, why));
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((name, url)) = part.split_once('=') else {
@@ -592,12 +612,7 @@ pub fn initial_members(
             }
         }
     }
-    match members.get(name) {
-        None => fault(format!("it does not have the member {name:?} given by --name")),
-        Some(_) => {
-            Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
-        }
-    }
+    Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
 }
 
 /// A single-member cluster. Setting the URLs but no name is an error: it suggests a larger cluster

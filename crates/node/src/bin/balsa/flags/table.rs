@@ -419,6 +419,30 @@ pub const FLAGS: &[Flag] = &[
     implemented("version", Bool, "false", "print the versions"),
     // Balsa's own.
     implemented(
+        "join",
+        Text,
+        "",
+        "peer URLs of members: join their cluster, replace this member if its data is lost, and follow a change of its address",
+    ),
+    implemented(
+        "bootstrap-member",
+        Text,
+        "",
+        "name of the node that bootstraps the cluster if the nodes at all --join URLs have no data",
+    ),
+    implemented(
+        "relocate",
+        Text,
+        "",
+        "NAME=URL,... of all members after their addresses have changed; no copy may run at an old address",
+    ),
+    implemented(
+        "leader-priority",
+        Number,
+        "0",
+        "the leadership moves to the healthy member with the highest priority",
+    ),
+    implemented(
         "catch-up-log-bytes",
         Number,
         "8589934592",

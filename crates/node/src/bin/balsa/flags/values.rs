@@ -152,6 +152,11 @@ impl Values {
         })
     }
 
+    /// The same values, with these flags set too.
+    pub fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
+        Values::of(self.flags, self.given.clone().into_iter().chain(flags).collect())
+    }
+
     /// The value as comma-separated URLs.
     pub fn urls(&self, name: &'static str) -> Result<Vec<Url>, FlagError> {
         let text = self.text(name);

@@ -1,0 +1,148 @@
+//! The flags with which a node manages its own membership.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+
+use balsa::ListenAddress;
+
+use super::args::FlagError;
+use super::settings::{InitialMember, parse_members};
+use super::values::{Url, Values};
+
+/// The port of etcd's default peer URL.
+const PEER_PORT: u16 = 2380;
+
+/// How a node joins its cluster, and follows changes of addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Joining {
+    /// The peer URLs of members; empty if an operator manages the members.
+    pub urls: Vec<String>,
+    /// The node that bootstraps the cluster if all of `urls` have no data.
+    pub bootstrap_member: Option<String>,
+    /// The new addresses of members that have moved together.
+    pub relocated: Vec<InitialMember>,
+    /// This node's priority for the leadership.
+    pub leader_priority: u32,
+}
+
+impl Joining {
+    pub fn read(values: &Values) -> Result<Joining, FlagError> {
+        let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
+        let bootstrap_member = Some(values.text("bootstrap-member")).filter(|it| !it.is_empty());
+        let relocated = parse_members(values, "relocate")?;
+        let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
+        if !urls.is_empty() && !values.is_given("name") {
+            return fail("--join needs --name: a node replaces the member that has its name");
+        }
+        if urls.is_empty() && bootstrap_member.is_some() {
+            return fail("--bootstrap-member needs --join, with the peer URLs of all nodes");
+        }
+        if !relocated.is_empty() && !relocated.iter().any(|it| it.name == values.text("name")) {
+            return fail("--relocate must have the member given by --name");
+        }
+        Ok(Joining {
+            urls,
+            bootstrap_member: bootstrap_member.map(str::to_owned),
+            relocated,
+            leader_priority: values.number_up_to("leader-priority", u64::from(u32::MAX))?,
+        })
+    }
+}
+
+/// The defaults of the peer URLs with `--join` or `--relocate`, as flags and their values. etcd's
+/// default, `localhost`, would be of no use to other machines.
+///
+/// The node advertises its entry in `--relocate`, or the address on which it listens, or else the
+/// local address from which it reaches the other members.
+pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
+    const ADVERTISE: &str = "initial-advertise-peer-urls";
+    const LISTEN: &str = "listen-peer-urls";
+    let relocated = parse_members(values, "relocate")?;
+    let relocated = relocated.iter().find(|member| member.name == values.text("name"));
+    if let Some(own) = relocated.filter(|_| !values.is_given(ADVERTISE)) {
+        return Ok(vec![(ADVERTISE, own.peer_urls.join(","))]);
+    }
+    let seeds = values.urls("join")?;
+    let Some(first) = seeds.first() else { return Ok(Vec::new()) };
+    let url = |is_tls, address| format!("{}://{address}", if is_tls { "https" } else { "http" });
+    if values.is_given(ADVERTISE) {
+        let advertised = values.urls(ADVERTISE)?;
+        let can_bind = advertised.iter().all(|url| url.bind_address().is_ok());
+        return match (values.is_given(LISTEN), can_bind) {
+            (true, _) => Ok(Vec::new()),
+            (false, true) => Ok(vec![(LISTEN, values.text(ADVERTISE).to_owned())]),
+            (false, false) => Err(FlagError::Invalid(format!(
+                "--join needs --{LISTEN} if --{ADVERTISE} has a host name"
+            ))),
+        };
+    }
+    let local_ip = || {
+        seeds.iter().find_map(|seed| local_ip_towards(seed.host())).ok_or_else(|| {
+            FlagError::Invalid(format!("no host of --join is reachable yet: set --{ADVERTISE}"))
+        })
+    };
+    if !values.is_given(LISTEN) {
+        let own = url(first.is_tls, SocketAddr::new(local_ip()?, PEER_PORT));
+        return Ok(vec![(ADVERTISE, own.clone()), (LISTEN, own)]);
+    }
+    let advertise = |listen: &Url| match listen.bind_address() {
+        Ok(ListenAddress::Tcp(any)) if any.ip().is_unspecified() => {
+            Ok(url(listen.is_tls, SocketAddr::new(local_ip()?, any.port())))
+        }
+        _ => Ok(listen.to_string()),
+    };
+    let urls: Result<Vec<_>, FlagError> = values.urls(LISTEN)?.iter().map(advertise).collect();
+    Ok(vec![(ADVERTISE, urls?.join(","))])
+}
+
+/// The source address of the route to a host. Connecting a UDP socket sends nothing.
+fn local_ip_towards(host: &str) -> Option<IpAddr> {
+    (host, PEER_PORT).to_socket_addrs().ok()?.find_map(|remote| {
+        let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket.connect(remote).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(flags: &[(&'static str, &str)]) -> Values {
+        Values::new(flags.iter().map(|(flag, value)| (*flag, (*value).to_owned())).collect())
+    }
+
+    #[test]
+    fn a_joining_node_finds_its_own_address() {
+        let (advertise, listen) = ("initial-advertise-peer-urls", "listen-peer-urls");
+        let join = ("join", "https://127.0.0.1:7");
+        let own = "https://127.0.0.1:2380";
+        for (flags, expected) in [
+            (vec![], vec![]),
+            (vec![join], vec![(advertise, own), (listen, own)]),
+            (vec![join, (listen, "http://0.0.0.0:9")], vec![(advertise, "http://127.0.0.1:9")]),
+            (vec![join, (listen, "http://10.0.0.4:9")], vec![(advertise, "http://10.0.0.4:9")]),
+            (vec![join, (advertise, "http://10.0.0.4:9")], vec![(listen, "http://10.0.0.4:9")]),
+            (
+                vec![("relocate", "default=http://a:1,b=http://b:1")],
+                vec![(advertise, "http://a:1")],
+            ),
+        ] {
+            let found = default_peer_urls(&values(&flags)).unwrap();
+            let found: Vec<_> = found.iter().map(|(flag, url)| (*flag, url.as_str())).collect();
+            assert_eq!(found, expected, "{flags:?}");
+        }
+    }
+
+    #[test]
+    fn incomplete_flags_are_rejected() {
+        for (flag, error) in [
+            (("join", "http://a:1"), "needs --name"),
+            (("bootstrap-member", "a"), "needs --join"),
+            (("relocate", "a=http://a:1"), "given by --name"),
+            (("relocate", "http://a:1"), "name=url"),
+        ] {
+            let found = Joining::read(&values(&[flag])).unwrap_err().to_string();
+            assert!(found.contains(error), "{found}");
+        }
+    }
+}

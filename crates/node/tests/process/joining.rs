@@ -1,0 +1,317 @@
+//! Clusters that manage their own members, with `--join`, `--relocate` and `--leader-priority`. No
+//! test here sends a `member` command.
+
+use std::fs;
+use std::process::Command;
+
+use proto::etcdserverpb::{Member, RangeRequest};
+
+use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+
+/// A member counts as gone after five election timeouts, so these are short.
+const TIMEOUTS: [&str; 2] = ["--election-timeout=500", "--heartbeat-interval=50"];
+
+/// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the
+/// first one bootstraps the cluster.
+fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
+    let mut cluster = TestCluster::unstarted(nodes, &TIMEOUTS, &[]);
+    let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
+    for node in 0..nodes {
+        for flag in ["--initial-cluster", "--initial-cluster-state", "--initial-cluster-token"] {
+            unset(&mut cluster, node, flag);
+        }
+        set(&mut cluster, node, "--join", &urls.join(","));
+        set(&mut cluster, node, "--bootstrap-member", "n1");
+    }
+    cluster
+}
+
+/// Starts the first three nodes, and waits until they are voters.
+async fn three_voters(nodes: usize) -> TestCluster {
+    let mut cluster = joining_nodes(nodes, 3);
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+    cluster
+}
+
+fn unset(cluster: &mut TestCluster, node: usize, flag: &str) {
+    let args = &mut cluster.process(node).spec_mut().args;
+    if let Some(at) = args.iter().position(|arg| arg == flag) {
+        args.drain(at..at + 2);
+    }
+}
+
+fn set(cluster: &mut TestCluster, node: usize, flag: &str, value: &str) {
+    unset(cluster, node, flag);
+    cluster.process(node).spec_mut().args.extend([flag.into(), value.into()]);
+}
+
+fn start(cluster: &mut TestCluster, nodes: &[usize]) {
+    nodes.iter().for_each(|node| cluster.process(*node).start().expect("start the process"));
+}
+
+fn wipe(cluster: &mut TestCluster, node: usize) {
+    cluster.kill_node(node);
+    fs::remove_dir_all(cluster.directory().join(format!("n{}", node + 1))).expect("wipe");
+}
+
+/// Gives a stopped node the peer address of the slot `to`, and returns its URL.
+fn move_node(cluster: &mut TestCluster, node: usize, to: usize) -> String {
+    let url = cluster.peer_url(to);
+    set(cluster, node, "--listen-peer-urls", &url);
+    set(cluster, node, "--initial-advertise-peer-urls", &url);
+    url
+}
+
+/// Waits until all running nodes list `count` members, all of them started voters.
+async fn wait_for_voters(cluster: &mut TestCluster, count: usize) -> Vec<Member> {
+    let all_agree = async |cluster: &bench::process::Cluster| {
+        let mut members = Vec::new();
+        for node in cluster.running() {
+            let own = cluster.status(node).await?.header.map_or(0, |header| header.member_id);
+            members = cluster.connection(node).members(CALL_TIMEOUT).await?;
+            if members.len() != count
+                || !members.iter().any(|member| member.id == own)
+                || members.iter().any(|member| member.is_learner || member.client_ur_ls.is_empty())
+            {
+                return Ok(None);
+            }
+        }
+        Ok(Some(members))
+    };
+    cluster.until("all members to vote", STEP_TIMEOUT, all_agree).await.expect("members join")
+}
+
+async fn finish(cluster: &mut TestCluster, load: Load) {
+    load.wait_for_more_writes(100).await;
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_grows_from_one_to_five_under_load() {
+    let mut cluster = joining_nodes(5, 1);
+    cluster.start_node(0).await;
+    let load = Load::start("grow", &cluster.endpoints()[..1], 2);
+    for (nodes, voters) in [(&[1][..], 2), (&[2, 3], 4), (&[4], 5)] {
+        load.wait_for_more_writes(100).await;
+        start(&mut cluster, nodes);
+        wait_for_voters(&mut cluster, voters).await;
+    }
+    finish(&mut cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_follower_and_a_wiped_leader_replace_themselves() {
+    let mut cluster = three_voters(3).await;
+    let load = Load::start("wiped", &cluster.endpoints(), 2);
+    let cluster_id = cluster.cluster_id(0).await;
+    for is_leader in [false, true] {
+        load.wait_for_more_writes(100).await;
+        let leader = cluster.wait_leader().await;
+        let node = if is_leader { leader } else { cluster.others(leader)[0] };
+        let old_id = cluster.id(node).await;
+        wipe(&mut cluster, node);
+        start(&mut cluster, &[node]);
+        let members = wait_for_voters(&mut cluster, 3).await;
+        assert!(members.iter().all(|member| member.id != old_id), "the old id is still in use");
+        assert_eq!(cluster.cluster_id(node).await, cluster_id);
+    }
+    finish(&mut cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
+    let mut cluster = three_voters(3).await;
+    let load = Load::start("alone", &cluster.endpoints(), 2);
+    load.wait_for_writes(100).await;
+    cluster.kill().expect("kill all nodes");
+    wipe(&mut cluster, 0);
+    start(&mut cluster, &[0]);
+    let refused = format!("{}: the node has no data yet", cluster.peer_url(0));
+    cluster.wait_for_log(0, &[&refused, "connection refused"]).await;
+    let stopped = cluster.process(0).stop(STEP_TIMEOUT).expect("SIGTERM ends the wait");
+    assert!(stopped.success(), "{stopped}");
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+    finish(&mut cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_member_moves_to_a_new_address_and_then_all() {
+    let mut cluster = three_voters(3).await;
+    let load = Load::start("moved", &cluster.endpoints(), 2);
+    load.wait_for_writes(100).await;
+    let ids = [cluster.id(0).await, cluster.id(1).await, cluster.id(2).await];
+    let has_urls = async |cluster: &mut TestCluster, urls: &[String]| {
+        let recorded = async |cluster: &bench::process::Cluster| {
+            let members = cluster.connection(0).members(CALL_TIMEOUT).await?;
+            let is_at = |(id, url): (&u64, &String)| {
+                members.iter().any(|member| member.id == *id && member.peer_ur_ls == [url.as_str()])
+            };
+            Ok(ids.iter().zip(urls).all(is_at).then_some(()))
+        };
+        cluster.until("the new addresses", STEP_TIMEOUT, recorded).await.expect("members move");
+    };
+    cluster.kill_node(0);
+    let url = move_node(&mut cluster, 0, 3);
+    start(&mut cluster, &[0]);
+    has_urls(&mut cluster, &[url]).await;
+    load.wait_for_more_writes(100).await;
+
+    cluster.kill().expect("kill all nodes");
+    let urls = [0, 1, 2].map(|node| move_node(&mut cluster, node, 4 + node));
+    start(&mut cluster, &[1]);
+    cluster.wait_for_log(1, &["if most members have new addresses, see --relocate"]).await;
+    cluster.kill_node(1);
+    let [n1, n2, n3] = &urls;
+    for node in 0..3 {
+        set(&mut cluster, node, "--relocate", &format!("n1={n1},n2={n2},n3={n3}"));
+    }
+    cluster.start_all().await;
+    has_urls(&mut cluster, &urls).await;
+    load.wait_for_more_writes(100).await;
+
+    // The flag is needed only once.
+    cluster.kill().expect("kill all nodes");
+    (0..3).for_each(|node| unset(&mut cluster, node, "--relocate"));
+    cluster.start_all().await;
+    finish(&mut cluster, load).await;
+}
+
+/// The node is killed once its log shows a step, and loses its directory in the first round. The
+/// simulator covers the moments between the steps.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_killed_at_every_step_of_joining_leaves_no_orphan() {
+    let mut cluster = three_voters(4).await;
+    let load = Load::start("killed", &cluster.endpoints()[..3], 2);
+    set(&mut cluster, 3, "--log-level", "debug");
+    for wipes in [true, false] {
+        for step in ["asking to join", "is a learner", "node opened", "membership changed"] {
+            let seen = fs::read_to_string(cluster.directory().join("n4.log")).unwrap_or_default();
+            let seen = seen.lines().filter(|line| line.contains(step)).count();
+            start(&mut cluster, &[3]);
+            cluster.wait_for_log_lines(3, &[step], seen + 1).await;
+            if wipes {
+                wipe(&mut cluster, 3)
+            } else {
+                cluster.kill_node(3)
+            }
+            // From here on the node may be a voter, and would not pass the steps again.
+            if !wipes && step == "node opened" {
+                break;
+            }
+        }
+    }
+    start(&mut cluster, &[3]);
+    wait_for_voters(&mut cluster, 4).await;
+    finish(&mut cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
+    let mut cluster = three_voters(4).await;
+    let load = Load::start("twins", &cluster.endpoints()[..3], 2);
+    let before = wait_for_voters(&mut cluster, 3).await;
+    set(&mut cluster, 3, "--name", "n2");
+    for is_copy in [false, true] {
+        if is_copy {
+            wipe(&mut cluster, 3);
+            cluster.kill_node(1);
+            let mut copy = Command::new("cp");
+            copy.args(["-a", "n2", "n4"]).current_dir(cluster.directory());
+            assert!(copy.status().expect("run cp").success());
+            cluster.start_node(1).await;
+        }
+        start(&mut cluster, &[3]);
+        let status = cluster.process(3).wait(STEP_TIMEOUT).expect("the second process exits");
+        let log = cluster.process(3).log_end();
+        assert_eq!(status.code(), Some(1), "{log}");
+        assert!(log.lines().last().is_some_and(|line| line.contains("is running")), "{log}");
+        assert_eq!(wait_for_voters(&mut cluster, 3).await, before);
+    }
+    finish(&mut cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
+    let mut cluster = TestCluster::unstarted(3, &TIMEOUTS, &[]);
+    (0..3).for_each(|node| set(&mut cluster, node, "--leader-priority", &node.to_string()));
+    let leads = async |cluster: &mut TestCluster, node: usize| {
+        let is_leader = async |cluster: &bench::process::Cluster| {
+            let status = cluster.status(node).await?;
+            Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
+        };
+        cluster.until("the preferred leader", STEP_TIMEOUT, is_leader).await.expect("it leads");
+    };
+    start(&mut cluster, &[0, 1]);
+    leads(&mut cluster, 1).await;
+    let load = Load::start("priority", &cluster.endpoints()[..2], 2);
+    start(&mut cluster, &[2]);
+    leads(&mut cluster, 2).await;
+    cluster.kill_node(2);
+    leads(&mut cluster, 1).await;
+    finish(&mut cluster, load).await;
+}
+
+/// etcd's way to add a member: the others are too slow at first, and then cannot send it any data.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store() {
+    let mut cluster = TestCluster::start(1, &TIMEOUTS).await;
+    let load = Load::start("added", &cluster.endpoints(), 2);
+    load.wait_for_writes(10).await;
+    let record = load.stop().await;
+    // Nothing listens at the URL that the cluster has for the new member.
+    let (node, url, elsewhere) = (cluster.join(&[0]), cluster.peer_url(1), cluster.peer_url(2));
+    cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.expect("add a learner");
+    set(&mut cluster, node, "--listen-peer-urls", &elsewhere);
+    cluster.process(0).pause().expect("pause the member");
+    start(&mut cluster, &[node]);
+    cluster.wait_for_log(node, &["cannot join yet"]).await;
+    cluster.process(0).resume().expect("resume the member");
+    cluster.wait_for_log(node, &["node opened"]).await;
+
+    let (key, range_end) = ("\0".into(), "\0".into());
+    let all = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
+    let count = async |cluster: &bench::process::Cluster| match cluster
+        .connection(node)
+        .range(all.clone(), STEP_TIMEOUT)
+        .await
+    {
+        Err(status) if !status.message().starts_with("etcdserver:") => Err(status),
+        response => Ok(Some(response.ok().map(|response| response.count as usize))),
+    };
+    assert_eq!(cluster.until("a response", STEP_TIMEOUT, &count).await.unwrap(), None);
+    cluster.kill_node(node);
+    set(&mut cluster, node, "--listen-peer-urls", &url);
+    start(&mut cluster, &[node]);
+    let served = cluster.until("a response", STEP_TIMEOUT, &count).await.unwrap();
+    assert_eq!(served, Some(record.acknowledged()));
+}
+
+/// Some installers replace a cluster by restarting its members one by one, each with an empty
+/// directory and a new token.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_replaced_in_place() {
+    let mut cluster = TestCluster::start(3, &TIMEOUTS).await;
+    wait_for_voters(&mut cluster, 3).await;
+    let old = cluster.cluster_id(0).await;
+    for node in 0..3 {
+        wipe(&mut cluster, node);
+        set(&mut cluster, node, "--initial-cluster-token", "second");
+        start(&mut cluster, &[node]);
+        cluster.wait_for_log_lines(node, &["node opened"], 2).await;
+    }
+    cluster.wait_for_log(0, &["bootstraps a new, empty one"]).await;
+    wait_for_voters(&mut cluster, 3).await;
+    assert_ne!(cluster.cluster_id(0).await, old);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
+    let mut cluster = TestCluster::unstarted(2, &TIMEOUTS, &[]);
+    start(&mut cluster, &[0]);
+    cluster.wait_for_log(0, &["not ready yet"]).await;
+    set(&mut cluster, 1, "--initial-cluster-state", "existing");
+    cluster.start_all().await;
+}

@@ -1,0 +1,173 @@
+//! The decisions of joining, and of leader priorities.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::{
+    HardState, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName, Status, Step,
+    Time,
+};
+use raft_driver::join::{
+    Cluster, Decision, Discovery, GONE_TIMEOUTS, Joiner, Newcomer, Next, Probe, decide,
+    find_cluster,
+};
+use raft_driver::leader_priority::LeaderPriority;
+use raft_net::{JoinRequest, JoinStatus, MemberStatus};
+
+/// The status of node 1 as the leader of the voters 2, 3 and so on, which are silent this long.
+fn leader(silences: &[u32]) -> Status {
+    let peer = |(id, silent_timeouts): (u64, &u32)| PeerStatus {
+        id: NodeId(id),
+        matched: Index(9),
+        next: Index(10),
+        state: PeerState::Replicate,
+        silent_timeouts: *silent_timeouts,
+    };
+    Status {
+        id: NodeId(1),
+        role: RoleName::Leader,
+        hard_state: HardState::default(),
+        leader: Some(NodeId(1)),
+        commit: Index(9),
+        applied: Index(9),
+        durable: Index(9),
+        base: Position::default(),
+        last: Position::new(1, 9),
+        snapshot: Index::ZERO,
+        takes_snapshot: false,
+        membership: Membership::of_voters((1..=silences.len() as u64 + 1).map(NodeId)),
+        membership_index: Index(1),
+        membership_version: 0,
+        transferring: None,
+        peers: (2..).zip(silences).map(peer).collect(),
+    }
+}
+
+fn request(id: u64, name: &str, url: &str) -> JoinRequest {
+    JoinRequest {
+        cluster: 7,
+        member: NodeId(id),
+        storage_id: 50,
+        name: name.to_owned(),
+        peer_urls: vec![url.to_owned()],
+        wants_vote: false,
+        is_relocated: false,
+    }
+}
+
+/// Member N has the name `nN` and the URL `uN`.
+fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus> {
+    let member = |&id: &NodeId| MemberStatus {
+        id,
+        name: format!("n{}", id.0),
+        peer_urls: vec![format!("u{}", id.0)],
+        client_urls: Vec::new(),
+        is_learner: status.membership.is_learner(id),
+    };
+    let members: Vec<_> = status.membership.members.keys().map(member).collect();
+    match decide(request, Bytes::new(), Cluster { status, members: &members, max_learners: 1 }) {
+        Decision::Change(steps) => {
+            Ok(steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))
+        }
+        Decision::Respond(status) => Err(status),
+    }
+}
+
+#[test]
+fn a_node_bootstraps_only_if_chosen_and_all_are_empty() {
+    let member = |cluster| Probe::Member { cluster, members: Vec::new() };
+    let found = |may_bootstrap, probes: &[Probe]| {
+        find_cluster(Newcomer { name: "n", new_id: NodeId(9), may_bootstrap }, probes)
+    };
+    assert_eq!(found(true, &[Probe::Empty, Probe::Empty]), Discovery::Bootstrap);
+    assert_eq!(found(false, &[Probe::Empty, Probe::Empty]), Discovery::NotFound);
+    assert_eq!(found(true, &[Probe::Empty, Probe::Unreachable]), Discovery::NotFound);
+    let join = Discovery::Join { cluster: 7, member: NodeId(9) };
+    assert_eq!(found(true, &[Probe::Empty, member(7), Probe::Unreachable]), join);
+    assert_eq!(found(true, &[member(7), member(8)]), Discovery::Ambiguous);
+}
+
+#[test]
+fn a_new_node_becomes_a_learner_and_then_a_voter() {
+    let (mut status, mut new) = (leader(&[0, 0]), request(9, "n9", "u9"));
+    assert_eq!(decided(&status, &new).unwrap(), "add-learner n9, set-storage n9 32");
+    status.membership.voters.remove(&NodeId(3));
+    assert_eq!(decided(&status, &request(3, "n3", "u3")), Err(JoinStatus::Learner));
+    status.peers[1].state = PeerState::Snapshot;
+    assert_eq!(decided(&status, &new), Err(JoinStatus::OtherLearners));
+    status.peers[1].silent_timeouts = 1;
+    assert!(decided(&status, &new).is_ok(), "a learner that is down blocks nobody");
+    new = JoinRequest { wants_vote: true, ..request(3, "n3", "u3") };
+    assert_eq!(decided(&status, &new), Err(JoinStatus::Learner));
+    status.peers[1].silent_timeouts = 0;
+    assert_eq!(decided(&status, &new).unwrap(), "promote n3");
+    status.commit = Index::ZERO;
+    assert_eq!(decided(&status, &new), Err(JoinStatus::Busy));
+}
+
+#[test]
+fn a_member_is_replaced_only_if_it_is_gone_and_the_rest_have_a_quorum() {
+    let wiped = request(9, "n3", "u9");
+    assert_eq!(decided(&leader(&[0, 0]), &wiped), Err(JoinStatus::InUse));
+    assert_eq!(decided(&leader(&[0, GONE_TIMEOUTS - 1]), &wiped), Err(JoinStatus::RecentlyInUse));
+    assert_eq!(decided(&leader(&[1, GONE_TIMEOUTS]), &wiped), Err(JoinStatus::NoQuorum));
+    let steps = decided(&leader(&[0, GONE_TIMEOUTS]), &wiped).unwrap();
+    assert_eq!(steps, "remove n3, add-learner n9, set-storage n9 32");
+    for clone in [request(9, "n1", "u9"), request(9, "n9", "u2")] {
+        assert_eq!(decided(&leader(&[0, 0]), &clone), Err(JoinStatus::InUse));
+    }
+}
+
+#[test]
+fn a_member_moves_only_if_its_old_address_is_silent() {
+    let moved = request(3, "n3", "elsewhere");
+    assert_eq!(decided(&leader(&[0, 0]), &moved), Err(JoinStatus::InUse));
+    let mut status = leader(&[0, GONE_TIMEOUTS]);
+    assert_eq!(decided(&status, &moved).unwrap(), "set-context n3");
+    assert_eq!(decided(&status, &request(3, "n3", "u2")), Err(JoinStatus::InUse));
+    let relocated = JoinRequest { is_relocated: true, ..moved.clone() };
+    assert_eq!(decided(&leader(&[0, 0]), &relocated).unwrap(), "set-context n3");
+    status.membership.members.get_mut(&NodeId(3)).unwrap().storage_id = Some(51);
+    assert_eq!(decided(&status, &moved), Err(JoinStatus::OtherDirectory));
+}
+
+#[test]
+fn a_joiner_gives_up_only_if_its_namesake_stays_alive() {
+    let mut joiner = Joiner::new(Duration::from_secs(1), true);
+    let mut next = |second: u64, status| joiner.on_response(Time(second * 1_000_000), status);
+    assert_eq!(next(0, JoinStatus::NotLeader), Next::Run);
+    assert_eq!(next(1, JoinStatus::InUse), Next::Wait);
+    assert_eq!(next(3, JoinStatus::NotLeader), Next::Wait, "its log is known to be outdated");
+    assert_eq!(next(5, JoinStatus::InUse), Next::Wait);
+    assert_eq!(next(8, JoinStatus::InUse), Next::Wait);
+    assert_eq!(next(9, JoinStatus::InUse), Next::Fail(JoinStatus::InUse));
+}
+
+/// After how many checks the leadership goes to which member, if a member's priority is its id.
+fn handover(priorities: &mut LeaderPriority, status: &Status) -> Option<(u32, u64)> {
+    let mut check = || priorities.check(status, |id| Some(id.0 as u32));
+    (1..2000).find_map(|checks| check().map(|to| (checks, to.0)))
+}
+
+#[test]
+fn the_leadership_goes_to_the_best_member_that_is_fit() {
+    let first = |status: &Status| handover(&mut LeaderPriority::default(), status);
+    assert_eq!(first(&leader(&[0, 0])), Some((5, 3)));
+    assert_eq!(first(&leader(&[0, 1])), Some((5, 2)));
+    let mut status = leader(&[0, 0]);
+    status.peers[1].matched = Index(8);
+    assert_eq!(first(&status), Some((6, 2)), "member 3 is behind");
+    status.membership.voters.remove(&NodeId(2));
+    assert_eq!(first(&status), None, "member 2 is a learner");
+    let mut equal = LeaderPriority::default();
+    assert!((0..100).all(|_| equal.check(&leader(&[0, 0]), |_| Some(1)).is_none()));
+}
+
+#[test]
+fn repeated_handovers_back_off_until_a_quiet_period() {
+    let mut priorities = LeaderPriority::default();
+    let waits = [(); 8].map(|()| handover(&mut priorities, &leader(&[0])).unwrap().0);
+    assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320]);
+    assert_eq!(handover(&mut priorities, &leader(&[1])), None);
+    assert_eq!(handover(&mut priorities, &leader(&[0])), Some((5, 2)));
+}
