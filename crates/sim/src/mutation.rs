@@ -160,6 +160,8 @@ pub const ALL: &[Mutation] = &[
     store(Store::AcceptsOldAuthRevision, property::PERMITTED),
     store(Store::RenewalWaitsForApply, LEASES_HOLD),
     store(Store::IgnoresUnappliedEntries, property::LEASES),
+    driver(Driver::BootstrapsWhenAlone, property::ELECTABLE),
+    driver(Driver::WipedKeepsId, property::KEPT_PROMISES),
 ];
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.

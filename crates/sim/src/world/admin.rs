@@ -27,7 +27,7 @@ pub(super) struct Admin {
     /// The lowest unused node id.
     next_id: u64,
     /// The snapshot that every new node starts from. It holds the initial membership.
-    bootstrap: SnapshotMeta,
+    pub(super) bootstrap: SnapshotMeta,
     /// The memberships that were requested recently, and when. A leader may still append them.
     requested: VecDeque<(Time, Membership)>,
 }
@@ -74,7 +74,14 @@ impl World {
             Fault::Transfer(to) => {
                 self.transfer(leader, *to);
             }
-            Fault::AddLearner => self.add_learner(leader),
+            Fault::AddLearner => {
+                let mut rng = self.admin.rng.fork("joins");
+                if self.nodes.len() >= MAX_NODES || rng.one_in(2) {
+                    return self.add_learner(leader);
+                }
+                let namesake = self.admin.pick(&membership.voters).filter(|_| rng.one_in(3));
+                self.begin_joining(namesake, rng);
+            }
             Fault::Promote => {
                 let learners = membership.learners().collect();
                 match self.admin.pick(&learners) {

@@ -5,7 +5,8 @@
 //!           ├▶ its snapshot cannot be sent ────────────────────▶ continues, with the next snapshot
 //!           └▶ the node refuses to start ─────────────────────┐
 //!   wiped ───▶ a peer knows its old disk: it does not start ──┼▶ replaced by a new node
-//!           └▶ it starts, but no peer accepts it ─────────────┘
+//!           ├▶ it starts, but no peer accepts it ─────────────┘
+//!           └▶ it joins again by itself, under a new id (`joining.rs`)
 //! ```
 //!
 //! The number of lost nodes is limited: every possibly active membership must have a quorum without
@@ -98,8 +99,15 @@ impl World {
             node.is_wiped = !has_bug;
             self.counts.add(Counter::DiskWiped);
         }
-        if !has_bug {
-            self.mark_lost(id);
+        let mut rng = planned.rng().fork("joins");
+        match self.nodes.get_mut(&id).filter(|_| !has_bug) {
+            Some(node) if rng.one_in(2) => {
+                // The machine comes back as a new member.
+                (node.disk_state, node.is_permanently_down) = (DiskState::Lost, true);
+                self.begin_joining(Some(id), rng);
+            }
+            Some(_) => self.mark_lost(id),
+            None => {}
         }
         Ok(())
     }
@@ -112,7 +120,7 @@ impl World {
         self.schedule_replacement(id);
     }
 
-    fn schedule_replacement(&mut self, id: NodeId) {
+    pub(super) fn schedule_replacement(&mut self, id: NodeId) {
         let at = Time(self.now.0 + self.delays.between(100_000, REPLACE_US));
         self.queue.push(at, WorldEvent::ReplaceLost { node: id });
     }

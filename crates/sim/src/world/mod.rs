@@ -16,6 +16,7 @@ mod admin;
 mod clients;
 mod faults;
 mod healing;
+mod joining;
 mod leases;
 mod liveness;
 mod lost_disks;
@@ -49,6 +50,7 @@ use crate::workload::Request;
 use admin::Admin;
 use clients::Clients;
 use faults::ArmedFaults;
+use joining::Applicant;
 use leases::LeaseHolder;
 use liveness::RecoveryProgress;
 use nodes::Node;
@@ -216,6 +218,8 @@ enum WorldEvent {
     EndChaos,
     /// The operator replaces a lost node.
     ReplaceLost { node: NodeId },
+    /// A node that joins by itself takes its next step.
+    JoinStep { applicant: Box<Applicant> },
     /// A node runs its background jobs.
     Background { node: NodeId, process_run: u64 },
     /// Checks whether the cluster has recovered.
@@ -367,6 +371,7 @@ impl World {
                 self.retry_client_request(client, *request)?
             }
             WorldEvent::EndChaos => self.end_chaos()?,
+            WorldEvent::JoinStep { applicant } => self.step_joining(*applicant),
             WorldEvent::ReplaceLost { node } => self.replace_lost(node)?,
             WorldEvent::Background { node, process_run } => self.background(node, process_run)?,
             WorldEvent::CheckRecovery => self.check_recovery()?,

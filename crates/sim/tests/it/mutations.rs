@@ -183,6 +183,13 @@ fn permission_bypasses_are_found() {
     assert_found("accepts-old-auth-revision");
 }
 
+#[test]
+#[ignore = "needs many seeds; run by `make test-all`"]
+fn wrong_ways_to_join_are_found() {
+    assert_found("bootstraps-when-alone");
+    assert_found("wiped-keeps-id");
+}
+
 /// The opposite is checked in `crates/node/tests/process/planted_bugs.rs`: releases do not
 /// contain these names.
 #[test]
