@@ -12,9 +12,9 @@ x-member: &member
   security_opt: [no-new-privileges]
   environment:
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-    # These two apply only to a member with an empty volume.
-    ETCD_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
-    ETCD_INITIAL_CLUSTER_STATE: ${CLUSTER_STATE:-new}
+    # A member with an empty volume joins the others. If all are empty, n1 bootstraps the cluster.
+    ETCD_JOIN: http://n1:2380,http://n2:2380,http://n3:2380
+    ETCD_BOOTSTRAP_MEMBER: n1
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_METRICS: extensive
     ETCD_ENABLE_DISTRIBUTED_TRACING: "true"

@@ -6,12 +6,8 @@ image:
   tag: ""
   pullSecrets: []
 
-# In a running cluster, add or remove the member with kvctl first, and change this by one.
+# New pods join by themselves. To scale down, remove the last member with kvctl first.
 members: 3
-
-# What a member with an empty volume does: "new" bootstraps the cluster, "existing" joins it. Set it
-# to "existing" once the cluster is running, so that lost volumes never yield an empty store.
-clusterState: new
 
 # Flags for balsa, without "--". Quote large numbers.
 flags:

@@ -4,32 +4,34 @@
 {{- $url := printf "%s://$(POD).%s" $scheme $domain }}
 {{- $members := int .Values.members }}
 {{- $cluster := list }}
+{{- $peers := list }}
 {{- range until $members }}
-{{- $cluster = append $cluster (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}
+{{- $peers = append $peers (printf "%s://%s-%d.%s:2380" $scheme $name . $domain) }}
+{{- $cluster = append $cluster (printf "%s-%d=%s" $name . (last $peers)) }}
 {{- end }}
 
 {{- with lookup "v1" "ConfigMap" .Release.Namespace $name }}
-{{- $before := splitList "," .data.ETCD_INITIAL_CLUSTER }}
-{{- if or (gt $members (add1 (len $before))) (lt $members (sub (len $before) 1)) }}
-{{- fail (printf "the cluster has %d members: add or remove one at a time, as docs/deploy.md says" (len $before)) }}
+{{- $before := splitList "," .data.ETCD_JOIN }}
+{{- if lt $members (sub (len $before) 1) }}
+{{- fail (printf "the cluster has %d members: remove one at a time, as docs/deploy.md says" (len $before)) }}
 {{- end }}
-{{- if ne (first $before) (first $cluster) }}
+{{- if ne (first $before) (first $peers) }}
 {{- fail "the members know each other by their URLs: to switch TLS or change clusterDomain, restore a backup into a new installation" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.restore (not .Values.backup.claim) }}
 {{- fail "restore needs backup.claim" }}
 {{- end }}
-# These settings apply only to a member with an empty volume. They live outside the StatefulSet so
-# that changing them restarts no member.
+# A pod with an empty volume joins the others. The first pod bootstraps the cluster only if all pods
+# report an empty volume. These settings are outside the StatefulSet, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
   labels: {{- include "balsa.labels" . | nindent 4 }}
 data:
-  ETCD_INITIAL_CLUSTER: {{ join "," $cluster }}
-  ETCD_INITIAL_CLUSTER_STATE: {{ .Values.clusterState }}
+  ETCD_JOIN: {{ join "," $peers }}
+  ETCD_BOOTSTRAP_MEMBER: {{ $name }}-0
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
