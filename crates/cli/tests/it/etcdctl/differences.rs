@@ -72,7 +72,8 @@ struct KnownDifference {
     applies: fn(&Invocation, &Outcome) -> bool,
     /// Whether the result of `kvctl` (the second one) is as expected.
     is_expected: fn(&Outcome, &Outcome) -> bool,
-    why: &'static str,
+    /// Its name in `docs/differences.md`, which gives the reason.
+    name: &'static str,
 }
 
 const KNOWN_DIFFERENCES: &[KnownDifference] = &[
@@ -81,17 +82,17 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         is_expected: |_, kvctl| {
             kvctl.code == Some(3) && kvctl.stderr.starts_with("Error: malformed comparison: ")
         },
-        why: "etcdctl panics on an operator that it does not know; kvctl reports an error",
+        name: "unknown operator",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr.contains("panic: bad value"),
         is_expected: |_, kvctl| kvctl.code == Some(0) || kvctl.code == Some(3),
-        why: "etcdctl panics on every lease comparison; kvctl supports it",
+        name: "lease comparison",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr.contains("{\"level\":\"fatal\""),
         is_expected: |_, kvctl| kvctl.code == Some(0) && kvctl.stderr.is_empty(),
-        why: "etcdctl rejects a flag whose environment variable is set; kvctl uses the flag",
+        name: "flag and variable",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stdout.starts_with("etcdctl version:"),
@@ -101,7 +102,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.stdout.contains("\nAPI version: 3.")
                 && kvctl.stderr.is_empty()
         },
-        why: "the versions differ",
+        name: "version",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.code == Some(0) && etcdctl.stdout.contains("\nUsage:\n"),
@@ -110,7 +111,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.stdout.contains("Usage: kvctl")
                 && comparable_stderr(&kvctl.stderr).is_empty()
         },
-        why: "the help pages differ",
+        name: "help",
     },
     KnownDifference {
         applies: |invocation, _| {
@@ -121,14 +122,14 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 && kvctl.code == Some(0)
                 && !kvctl.stdout.is_empty()
         },
-        why: "etcdctl prints only the header of a lease response, or fails; kvctl prints it all",
+        name: "lease as protobuf",
     },
     KnownDifference {
         applies: |_, etcdctl| etcdctl.stderr == "Error: unknown consistency flag \"l\"\n",
         is_expected: |_, kvctl| {
             kvctl.code == Some(4) && kvctl.stderr.starts_with("Error: unknown consistency flag ")
         },
-        why: "etcdctl's error shows the flag of another command instead of the wrong value",
+        name: "invalid consistency",
     },
 ];
 
@@ -163,7 +164,7 @@ pub fn check(invocation: &Invocation, etcdctl: &Outcome, kvctl: &Outcome) -> Res
         return if (difference.is_expected)(etcdctl, kvctl) {
             Ok(())
         } else {
-            Err(format!("   kvctl differs, but not as expected ({}): {kvctl:?}", difference.why))
+            Err(format!("   kvctl differs, but not as expected ({}): {kvctl:?}", difference.name))
         };
     }
     let [etcdctl, kvctl] = [etcdctl, kvctl].map(|outcome| comparable(invocation, outcome));
@@ -270,7 +271,9 @@ mod tests {
 
     #[test]
     fn each_allowed_difference_has_a_reason() {
-        assert!(KNOWN_DIFFERENCES.iter().all(|difference| !difference.why.is_empty()));
+        let names = KNOWN_DIFFERENCES.iter().map(|difference| difference.name.to_owned());
+        let names: std::collections::BTreeSet<String> = names.collect();
+        assert_eq!(names, testkit::etcd::listed_differences("kvctl"));
         assert!(VARYING_VALUES.iter().all(|(.., why)| !why.is_empty()));
         assert!(VARYING_CELLS.iter().all(|(.., why)| !why.is_empty()));
         assert!(NO_COUNTERPART.iter().all(|(_, why)| !why.is_empty()));

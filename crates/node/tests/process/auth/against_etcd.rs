@@ -52,7 +52,7 @@ async fn compare(flags: &str) {
     assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-/// Whether this error is a deliberate deviation from etcd's response.
+/// Whether this error is a deliberate deviation from etcd's response. See `docs/differences.md`.
 fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     let method = line.split(' ').next().unwrap_or_default();
     match (caller, method) {

@@ -26,13 +26,13 @@ enum Place {
 const DIGITS_END: &[char] = &[',', '}', '\n'];
 const QUOTE: &[char] = &['"'];
 
-// The reasons for the masks.
+// The reasons for the masks. All but the first are names in `docs/differences.md`.
 const EACH_RUN: &str = "differs between two runs of etcd";
-const VERSION: &str = "Balsa reports the API level that it serves, not etcd's newest version";
-const SIZE: &str = "etcd and Balsa store their data in different ways";
-const INDEX: &str = "etcd writes entries of its own to the log: members' attributes, versions";
-const TERM: &str = "etcd begins at term 1 and elects in term 2, Balsa begins at 0";
-const HASH: &str = "etcd and Balsa hash their data in different formats";
+const VERSION: &str = "version";
+const SIZE: &str = "size";
+const INDEX: &str = "index";
+const TERM: &str = "term";
+const HASH: &str = "hash";
 
 /// The table cell that holds the duration. The `simple` format prints it in a sentence without
 /// commas.
@@ -172,7 +172,9 @@ mod tests {
 
     #[test]
     fn every_mask_has_a_reason() {
-        assert!(MASKS.iter().all(|mask| !mask.why.is_empty()));
+        let names = MASKS.iter().filter(|mask| mask.why != EACH_RUN);
+        let names: std::collections::BTreeSet<_> = names.map(|mask| mask.why.to_owned()).collect();
+        assert_eq!(names, testkit::etcd::listed_differences("etcdctl"));
     }
 
     #[test]
