@@ -283,6 +283,9 @@ impl Drop for Call {
             (&*self.connection, self.state());
         if let Some((method, took)) = &state.served {
             clients.slow_log.record(*thresholds, *address, method.path(), *took, &state.summary);
+            if state.summary.applied_in > thresholds.apply {
+                clients.slow_applies.add(1);
+            }
         }
     }
 }

@@ -25,6 +25,8 @@ pub struct Clients {
     pub stalled: Count,
     /// The bytes of responses that are not written to their sockets yet.
     pub unsent_bytes: Count,
+    /// The requests that took too long to read or apply, whether they were logged or not.
+    pub slow_applies: Count,
     pub slow_log: SlowLog,
     table: Mutex<Table>,
 }
@@ -96,8 +98,9 @@ impl Default for Clients {
     fn default() -> Clients {
         let (open, closed, sampled_at) = (BTreeMap::new(), BTreeMap::new(), [Instant::now(); 2]);
         let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
-        let (open_requests, rejected, stalled, unsent_bytes, slow_log) = Default::default();
-        Clients { open_requests, rejected, stalled, unsent_bytes, slow_log, table }
+        let (open_requests, rejected, stalled, unsent_bytes, slow_applies, slow_log) =
+            Default::default();
+        Clients { open_requests, rejected, stalled, unsent_bytes, slow_applies, slow_log, table }
     }
 }
 

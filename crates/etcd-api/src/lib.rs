@@ -156,6 +156,8 @@ impl Server {
             .enable_all()
             .build()
             .map_err(ServeError::Threads)?;
+        client.serve_peer_pages(pages::peer_page);
+        metrics.operations().observe_compactions(&client);
         let stop = CancellationToken::new();
         let routers = Routers::new(&client, authenticator, &metrics, options, &stop);
         let mut server = Server {

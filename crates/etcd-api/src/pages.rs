@@ -1,5 +1,5 @@
 //! The HTTP endpoints for health checks, version and metrics, whose paths, bodies and codes match
-//! etcd's, and the files of the web console.
+//! etcd's, the pages of the peer port, and the files of the web console.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +15,9 @@ use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
 use kv_service::{Client, Consistency, Error};
 use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use raft_core::RoleName;
+use raft_net::MemberStatus;
+use raft_net::grpc::Page;
+use serde_json::Value;
 use tokio::sync::Mutex;
 
 use crate::call::Call;
@@ -102,6 +105,41 @@ pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
 }
 
+/// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
+pub fn peer_page(client: &Client, path: &str) -> Option<Page> {
+    let json = Response::builder().header(header::CONTENT_TYPE, JSON);
+    let page = match path {
+        "/version" => json.body(version::json()),
+        "/members" => match client.known_members() {
+            Ok(members) => {
+                let members: Vec<String> = members.into_iter().map(member_json).collect();
+                json.header("x-etcd-cluster-id", format!("{:x}", client.header().cluster))
+                    .body(format!("[{}]\n", members.join(",")))
+            }
+            Err(error) => Response::builder()
+                .status(StatusCode::INTERNAL_SERVER_ERROR)
+                .body(format!("{error}\n")),
+        },
+        _ => return None,
+    };
+    Some(page.expect("the headers are valid"))
+}
+
+/// A member with etcd's fields in etcd's order. As there, empty fields are left out.
+fn member_json(member: MemberStatus) -> String {
+    let MemberStatus { id, name, peer_urls, client_urls, is_learner } = member;
+    let fields = [
+        ("id", true, Value::from(id.0)),
+        ("peerURLs", true, peer_urls.into()),
+        ("isLearner", is_learner, true.into()),
+        ("name", !name.is_empty(), name.into()),
+        ("clientURLs", !client_urls.is_empty(), client_urls.into()),
+    ];
+    let fields = fields.iter().filter(|(_, is_present, _)| *is_present);
+    let fields: Vec<String> = fields.map(|(name, _, value)| format!("{name:?}:{value}")).collect();
+    format!("{{{}}}", fields.join(","))
+}
+
 fn status_pages(pages: Pages) -> Router<Pages> {
     let router = Router::new().route("/metrics", any(metrics)).route("/health", any(health));
     add_probes(router).with_state(pages)
@@ -178,7 +216,7 @@ pub async fn health(
         None => ("true", ""),
         Some(reason) => ("false", reason.as_str()),
     };
-    let reason = serde_json::Value::from(reason);
+    let reason = Value::from(reason);
     let body = format!(r#"{{"health":"{health}","reason":{reason}}}"#);
     match problem {
         None => page(StatusCode::OK, PLAIN, body),
@@ -231,9 +269,14 @@ enum Check {
     NonLearner,
 }
 
-const LIVE: [Check; 1] = [Check::SerializableRead];
-const READY: [Check; 4] =
-    [Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+/// The name of a probe, and its checks.
+type Probe<'a> = (&'static str, &'a [Check]);
+
+const LIVE: Probe<'_> = ("livez", &[Check::SerializableRead]);
+const READY: Probe<'_> = (
+    "readyz",
+    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
+);
 
 /// Adds the Kubernetes probes `/livez` and `/readyz`.
 pub fn add_probes(router: Router<Pages>) -> Router<Pages> {
@@ -249,7 +292,7 @@ async fn livez(
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
-    handle_probe(&pages, &method, &LIVE, &parameters).await
+    handle_probe(&pages, &method, LIVE, &parameters).await
 }
 
 async fn readyz(
@@ -257,7 +300,7 @@ async fn readyz(
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
-    handle_probe(&pages, &method, &READY, &parameters).await
+    handle_probe(&pages, &method, READY, &parameters).await
 }
 
 async fn livez_check(
@@ -266,7 +309,7 @@ async fn livez_check(
     Path(name): Path<String>,
     parameters: Parameters,
 ) -> Response<Body> {
-    handle_check(&pages, &method, &LIVE, &name, &parameters).await
+    handle_check(&pages, &method, LIVE, &name, &parameters).await
 }
 
 async fn readyz_check(
@@ -275,19 +318,21 @@ async fn readyz_check(
     Path(name): Path<String>,
     parameters: Parameters,
 ) -> Response<Body> {
-    handle_check(&pages, &method, &READY, &name, &parameters).await
+    handle_check(&pages, &method, READY, &name, &parameters).await
 }
 
 async fn handle_check(
     pages: &Pages,
     method: &Method,
-    checks: &[Check],
+    (probe, checks): Probe<'_>,
     name: &str,
     parameters: &Parameters,
 ) -> Response<Body> {
     match checks.iter().find(|check| check.name() == name) {
         // A check that is requested by name cannot be excluded.
-        Some(check) => run_checks(pages, method, &[*check], &BTreeSet::new(), parameters).await,
+        Some(check) => {
+            run_checks(pages, method, (probe, &[*check]), &BTreeSet::new(), parameters).await
+        }
         None => not_found(),
     }
 }
@@ -295,17 +340,17 @@ async fn handle_check(
 async fn handle_probe(
     pages: &Pages,
     method: &Method,
-    checks: &[Check],
+    probe: Probe<'_>,
     parameters: &Parameters,
 ) -> Response<Body> {
-    run_checks(pages, method, checks, &values(parameters, "exclude"), parameters).await
+    run_checks(pages, method, probe, &values(parameters, "exclude"), parameters).await
 }
 
 /// Runs the checks that are not excluded, and returns their results.
 async fn run_checks(
     pages: &Pages,
     method: &Method,
-    checks: &[Check],
+    (probe, checks): Probe<'_>,
     excluded: &BTreeSet<String>,
     parameters: &Parameters,
 ) -> Response<Body> {
@@ -316,7 +361,9 @@ async fn run_checks(
     let mut is_healthy = true;
     for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
         let name = check.name();
-        match check.run(pages).await {
+        let result = check.run(pages).await;
+        pages.metrics.count_check(probe, name, result.is_ok());
+        match result {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
             Err(reason) => {
                 is_healthy = false;

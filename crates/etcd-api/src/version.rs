@@ -1,10 +1,9 @@
 //! The versions that a node reports to clients.
 
-/// The version of etcd's API that is served. Clients use it to decide which requests they may send,
-/// so it stays at 3.6 until everything that 3.7 added is implemented.
-pub const API_VERSION: &str = "3.6.0";
+/// The version of etcd's API that is served. Clients use it to decide which requests they may send.
+pub const API_VERSION: &str = "3.7.0";
 /// [`API_VERSION`] without the patch version, for metrics.
-pub const CLUSTER_VERSION: &str = "3.6";
+pub const CLUSTER_VERSION: &str = "3.7";
 /// The version of Balsa.
 pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
 

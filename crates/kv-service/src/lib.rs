@@ -28,7 +28,7 @@ mod space;
 pub use background::corruption::{CorruptionChecks, Inconsistent, find_inconsistency};
 pub use client::{
     AuthSettings, Backup, Client, ClientLimits, Consistency, ElectionObserver, FormatVersions,
-    Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, NodeStatus, Watch,
+    Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, NodeActivity, NodeStatus, Watch,
 };
 pub use error::Error;
 pub use memory::MemoryLimit;

@@ -1,9 +1,9 @@
-//! Serves the [calls](crate::calls) of other members on the peer port.
+//! Serves the [calls](crate::calls) of other members, and the pages, on the peer port.
 
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use raft_net::grpc::{ApplicationError, ApplicationFuture, ApplicationService};
+use raft_net::grpc::{ApplicationError, ApplicationFuture, ApplicationService, Page};
 
 use crate::background::corruption;
 use crate::calls::{METHODS, Request, Response};
@@ -31,6 +31,11 @@ impl ApplicationService for PeerService {
             let client = client.ok_or_else(|| unavailable("it has stopped"))?;
             Ok(handle(&client, request?).await?.encode())
         })
+    }
+
+    fn page(&self, path: &str) -> Option<Page> {
+        let client = Client::of_node(self.0.upgrade()?);
+        client.inner.peer_pages.get()?(&client, path)
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kv_statemachine::background::AutoCompaction;
-use kv_statemachine::{KvStateMachine, MemberAttributes, Reply};
+use kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
 use raft_replica::{Ending, Opened, RunningNode, StartError, StartReport, Started};
 use raft_storage::StateStore;
 
@@ -72,6 +72,10 @@ impl KvService {
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);
         let reader = machine.reader();
+        // Tools search logs for etcd's message.
+        reader.observe_compactions(|FinishedCompaction { revision, took }| {
+            tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
+        });
         let (mut revision, mut keys) = (0, 0);
         let member_names = || {
             let view = reader.view();

@@ -66,6 +66,7 @@ pub mod watch;
 
 pub use exec::measure::WriteCost;
 pub use machine::KvStateMachine;
+pub use machine::activity::{Activity, FinishedCompaction};
 pub use machine::reader::KvReader;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;

@@ -33,12 +33,12 @@ pub use bytes::Bytes;
 pub use kv_service::{
     AuthSettings, Backup, Client, ClientLimits, Consistency, CorruptionChecks, ElectionObserver,
     Error, FormatVersions, Header, HeldLease, HeldLock, Inconsistent, LeaseCounts, LeaseTime,
-    MemoryLimit, NodeStatus, Watch,
+    MemoryLimit, NodeActivity, NodeStatus, Watch,
 };
 pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 pub use kv_statemachine::background::AutoCompaction;
 pub use kv_statemachine::watch::{Event, EventKind, WatchCounts, WatchRequest};
-pub use kv_statemachine::{Alarm, AlarmKind};
+pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction};
 pub use kv_statemachine::{
     CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
     DeleteRangeResponse, GrantLeaseRequest, GrantLeaseResponse, HashKv, KeyRange, KeyValue,

@@ -88,7 +88,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
 }
 
 /// The version of the etcd API that this client supports.
-const API_VERSION: &str = "3.6";
+const API_VERSION: &str = "3.7";
 
 /// Prints the versions of this client and of the API.
 ///

@@ -5,12 +5,13 @@ use std::fs;
 use std::time::Duration;
 
 use kv_service::server::Pools;
-use kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeStatus};
+use kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus};
 use kv_statemachine::Alarm;
 use kv_statemachine::watch::WatchCounts;
 use raft_core::{NodeId, RoleName};
 use raft_net::grpc::PeerCounts;
 use raft_net::tls::TlsStatus;
+use rustix::process::{Resource, getrlimit};
 
 use super::{ClientBytes, Registry};
 use crate::clients::Clients;
@@ -72,6 +73,52 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     set("balsa_disk_free_bytes", help, free_bytes);
 }
 
+/// Sets the counters of what the node has done since it started.
+pub fn set_activity(registry: &Registry, activity: &NodeActivity) {
+    let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
+    let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
+    let applied = activity.applied;
+    count("etcd_mvcc_put_total", "Puts applied on this member.", applied.puts);
+    count("etcd_mvcc_delete_total", "Deletions applied on this member.", applied.deletes);
+    let help = "Transactions with more than one step applied on this member.";
+    count("etcd_mvcc_txn_total", help, applied.txns);
+    let help = "The size of the keys and values put on this member, in bytes.";
+    set("etcd_debugging_mvcc_total_put_size_in_bytes", help, applied.put_bytes as f64);
+    let help = "Old versions removed by compactions.";
+    count("etcd_debugging_mvcc_db_compaction_keys_total", help, applied.removed_versions);
+    let help = "The revision of the last compaction; -1 if there was none.";
+    set("etcd_debugging_mvcc_compact_revision", help, activity.compact_revision as f64);
+    let help = "Linearizable reads that got no read index.";
+    count("etcd_server_read_indexes_failed_total", help, activity.failed_read_indexes);
+    let help = "Linearizable reads that waited more than 500 ms for a read index.";
+    count("etcd_server_slow_read_indexes_total", help, activity.slow_read_indexes);
+    let help = "1 while this member is defragmenting.";
+    set("etcd_disk_defrag_inflight", help, activity.is_defragmenting.into());
+}
+
+/// Sets the gauges of the members and the connections to them. `known` collects every peer ever
+/// seen, so that a removed member is reported as 0.
+pub fn set_peers(
+    registry: &Registry,
+    own: NodeId,
+    known: &mut BTreeSet<NodeId>,
+    connections: &BTreeMap<NodeId, bool>,
+) {
+    let set = |name, help, peer: NodeId, value: bool| {
+        let labels = [("Local", format!("{own:x}")), ("Remote", format!("{peer:x}"))];
+        registry.gauge(name, help, &labels).set(u8::from(value));
+    };
+    let set_known =
+        |peer, value| set("etcd_network_known_peers", "1 for each member.", peer, value);
+    set_known(own, true);
+    known.extend(connections.keys());
+    for peer in known.iter() {
+        set_known(*peer, connections.contains_key(peer));
+        let help = "1 for each member to which this member is connected.";
+        set("etcd_network_active_peers", help, *peer, connections.get(peer) == Some(&true));
+    }
+}
+
 /// Sets the lease metrics. Grants and revocations are counted in the replicated state, so they are
 /// equal on all members and survive restarts.
 fn set_leases(registry: &Registry, leases: &LeaseCounts) {
@@ -84,7 +131,7 @@ fn set_leases(registry: &Registry, leases: &LeaseCounts) {
     let help = "Lease renewals while this member was the leader.";
     count("etcd_debugging_lease_renewed_total", help, leases.renewed);
     let help = "Leases that expired while this member was the leader.";
-    count("etcd_server_lease_expired_total", help, leases.expired);
+    count("etcd_debugging_server_lease_expired_total", help, leases.expired);
 }
 
 /// Sets the watch metrics.
@@ -140,6 +187,8 @@ pub fn set_clients(registry: &Registry, clients: &Clients) {
     count("balsa_requests_refused_total", help, clients.rejected.get());
     let help = "Calls and connections that were ended because they stalled while others waited.";
     count("balsa_stalled_clients_total", help, clients.stalled.get());
+    let help = "Requests served by this member that exceeded --warning-apply-duration.";
+    count("etcd_server_slow_apply_total", help, clients.slow_applies.get());
 }
 
 /// Sets the metrics of the memory budget.
@@ -259,10 +308,15 @@ pub fn set_process(registry: &Registry) {
     // Do not count the descriptor used for the listing.
     let open = fs::read_dir("/proc/self/fd").ok();
     let open = open.map(|open| open.count().saturating_sub(1) as f64);
-    set("process_open_fds", "Open file descriptors.", open);
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    let limit = limit.map_or(f64::INFINITY, |limit| limit as f64);
-    set("process_max_fds", "The limit on open file descriptors.", Some(limit));
+    for name in ["process_open_fds", "os_fd_used"] {
+        set(name, "Open file descriptors.", open);
+    }
+    let limit = |resource| Some(getrlimit(resource).current.unwrap_or(u64::MAX) as f64);
+    for name in ["process_max_fds", "os_fd_limit"] {
+        set(name, "The limit on open file descriptors.", limit(Resource::Nofile));
+    }
+    let help = "The limit on virtual memory, in bytes.";
+    set("process_virtual_memory_max_bytes", help, limit(Resource::As));
 }
 
 /// The values from `/proc/self/stat`.

@@ -204,6 +204,8 @@ pub struct Method {
     started: Counter,
     handled: [Counter; CODES.len()],
     took: Option<Histogram>,
+    /// The same durations under another of etcd's names: failed calls, then successful ones.
+    took_by_success: Option<[Histogram; 2]>,
     durations: Option<Arc<Durations>>,
 }
 
@@ -285,7 +287,16 @@ impl Method {
         let help = "The latency of RPCs.";
         let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
         let is_short = kind == "unary" && !WAITING.contains(&method.name());
-        Method { is_short, started, handled, took: extensive.then(took), durations: None }
+        let request_type = if method.name() == "Compact" { "Compaction" } else { method.name() };
+        let by_success = |success: bool| {
+            let labels = [("type", request_type.to_owned()), ("success", success.to_string())];
+            let help = "The latency of requests for keys and leases.";
+            registry.seconds("etcd_server_request_duration_seconds", help, &labels)
+        };
+        let is_request = is_short && matches!(service, "etcdserverpb.KV" | "etcdserverpb.Lease");
+        let took_by_success = (extensive && is_request).then(|| [false, true].map(by_success));
+        let took = extensive.then(took);
+        Method { is_short, started, handled, took, took_by_success, durations: None }
     }
 
     /// Counts the start of a call.
@@ -299,6 +310,9 @@ impl Method {
         counter.expect("each code has a counter").increment(1);
         if let Some(histogram) = &self.took {
             histogram.record(took);
+        }
+        if let Some(histograms) = &self.took_by_success {
+            histograms[usize::from(code == Code::Ok)].record(took);
         }
         if let Some(durations) = &self.durations {
             durations.record(took);

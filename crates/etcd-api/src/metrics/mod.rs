@@ -3,10 +3,11 @@
 
 mod gauges;
 mod grpc;
+mod operations;
 mod push;
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use kv_statemachine::Alarm;
 use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
-use raft_core::{NodeId, StepDownReason};
+use raft_core::{Membership, NodeId, RoleName, StepDownReason};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::tls::Tls;
@@ -27,6 +28,7 @@ use crate::clients::Clients;
 use crate::otlp::Traces;
 
 pub use grpc::{Counted, Methods};
+pub use operations::{Execution, Operations};
 pub use push::push_metrics;
 
 /// The gRPC traffic between clients and a node, in bytes.
@@ -75,6 +77,13 @@ impl Durations {
 pub struct Metrics {
     registry: Registry,
     methods: Methods,
+    operations: Operations,
+    /// All members that were ever peers.
+    known_peers: Mutex<BTreeSet<NodeId>>,
+    /// The learners of the last membership.
+    learners: Mutex<BTreeSet<NodeId>>,
+    is_leader: AtomicBool,
+    promotions: Counter,
     /// All alarms that were ever raised.
     known_alarms: Mutex<BTreeSet<Alarm>>,
     clients: Arc<Clients>,
@@ -84,6 +93,7 @@ pub struct Metrics {
     log_runs: Histogram,
     log_syncs: Durations,
     apply_runs: Histogram,
+    snapshot_runs: Histogram,
     leader_changes: Counter,
     step_downs: [Counter; StepDownReason::ALL.len()],
     failed_proposals: Counter,
@@ -109,7 +119,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates the metrics. `extensive` adds a latency histogram per gRPC method.
+    /// Creates the metrics. `extensive` adds latency histograms per gRPC method.
     pub fn new(extensive: bool) -> Metrics {
         let registry = Registry::new();
         gauges::set_versions(&registry);
@@ -121,6 +131,14 @@ impl Metrics {
         });
         Metrics {
             methods: Methods::new(&registry, extensive),
+            operations: Operations::new(&registry, extensive),
+            known_peers: Mutex::default(),
+            learners: Mutex::default(),
+            is_leader: AtomicBool::new(false),
+            promotions: counter(
+                "etcd_server_learner_promote_successes",
+                "Learners promoted while this member was the leader.",
+            ),
             known_alarms: Mutex::default(),
             clients: Arc::default(),
             runs,
@@ -133,6 +151,11 @@ impl Metrics {
             apply_runs: registry.seconds(
                 "etcd_disk_backend_commit_duration_seconds",
                 "The latency of applying a batch of entries to the state.",
+                &[],
+            ),
+            snapshot_runs: registry.seconds(
+                "etcd_debugging_snap_save_total_duration_seconds",
+                "The latency of writing a snapshot.",
                 &[],
             ),
             leader_changes: counter(
@@ -232,6 +255,10 @@ impl Metrics {
             Ok(versions) => gauges::set_format_versions(&self.registry, versions),
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
+        gauges::set_activity(&self.registry, &client.activity());
+        let (own, connections) = (client.header().member, client.peer_connections());
+        let mut known = self.known_peers.lock().unwrap_or_else(PoisonError::into_inner);
+        gauges::set_peers(&self.registry, own, &mut known, &connections);
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
         self.render_status(&client.status())
     }
@@ -246,6 +273,11 @@ impl Metrics {
     /// The counters of the gRPC methods.
     pub fn methods(&self) -> &Methods {
         &self.methods
+    }
+
+    /// The durations of operations on the store.
+    pub(crate) fn operations(&self) -> &Operations {
+        &self.operations
     }
 
     /// The connected clients.
@@ -303,6 +335,19 @@ impl Metrics {
         if is_healthy { &self.health_ok } else { &self.health_failed }.increment(1);
     }
 
+    /// Counts one check of the probe `livez` or `readyz`.
+    pub fn count_check(&self, probe: &str, check: &str, has_passed: bool) {
+        let (name, kind) = (("name", check.to_owned()), ("type", probe.to_owned()));
+        let help = "1 if the check passed when it last ran.";
+        let last =
+            self.registry.gauge("etcd_server_healthcheck", help, &[name.clone(), kind.clone()]);
+        last.set(u8::from(has_passed));
+        let status = ("status", if has_passed { "success" } else { "error" }.to_owned());
+        let help = "The checks of /livez and /readyz, by result.";
+        let labels = [name, status, kind];
+        self.registry.counter("etcd_server_healthchecks_total", help, &labels).increment(1);
+    }
+
     fn render_status(&self, status: &NodeStatus) -> String {
         gauges::set_status(&self.registry, status);
         let mut known = self.known_alarms.lock().unwrap_or_else(PoisonError::into_inner);
@@ -311,6 +356,15 @@ impl Metrics {
         gauges::set_clients(&self.registry, &self.clients);
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
         self.registry.render()
+    }
+
+    fn count_promotions(&self, membership: &Membership) {
+        let mut learners = self.learners.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_leader.load(Ordering::Relaxed) {
+            let promoted = learners.iter().filter(|id| membership.voters.contains(id));
+            self.promotions.increment(promoted.count() as u64);
+        }
+        *learners = membership.learners().collect();
     }
 
     fn count_leader_change(&self, leader: Option<NodeId>) {
@@ -325,11 +379,13 @@ impl Metrics {
 impl Observer for Metrics {
     fn notice(&self, notice: &Notice) {
         match notice {
-            Notice::RoleChanged { leader, .. } => self.count_leader_change(*leader),
+            Notice::RoleChanged { role, leader, .. } => {
+                self.is_leader.store(*role == RoleName::Leader, Ordering::Relaxed);
+                self.count_leader_change(*leader);
+            }
             Notice::SteppedDown { reason, .. } => self.step_downs[*reason as usize].increment(1),
-            Notice::MembershipChanged { .. }
-            | Notice::SnapshotOffered { .. }
-            | Notice::NeedsAnotherSnapshot(_) => {}
+            Notice::MembershipChanged { membership, .. } => self.count_promotions(membership),
+            Notice::SnapshotOffered { .. } | Notice::NeedsAnotherSnapshot(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
             Notice::Ignored { .. } => self.ignored.increment(1),
             Notice::PeerRejected { .. } => self.rejected_peers.increment(1),
@@ -350,7 +406,8 @@ impl Observer for Metrics {
                 self.log_syncs.record(took);
             }
             Worker::Apply => self.apply_runs.record(took),
-            Worker::Raft | Worker::Fetch | Worker::Snapshot => {}
+            Worker::Snapshot => self.snapshot_runs.record(took),
+            Worker::Raft | Worker::Fetch => {}
         }
     }
 
@@ -389,8 +446,12 @@ impl Registry {
         let seconds = Matcher::Suffix("_seconds".to_owned());
         let lease_ttls = Matcher::Full(LEASE_TTLS.to_owned());
         let powers: Vec<f64> = (0..LEASE_TTL_BUCKETS).map(|power| 2_f64.powi(power)).collect();
+        let compactions = Matcher::Full(operations::COMPACTION_MILLISECONDS.to_owned());
+        // As in etcd, these double from 100 ms to 14 minutes.
+        let milliseconds: Vec<f64> = powers[..14].iter().map(|power| 100.0 * power).collect();
         let builder = builder
             .set_buckets_for_metric(seconds, &SECONDS)
+            .and_then(|builder| builder.set_buckets_for_metric(compactions, &milliseconds))
             .and_then(|builder| builder.set_buckets_for_metric(lease_ttls, &powers))
             .expect("the bucket lists are not empty");
         let recorder = builder.build_recorder();
@@ -466,7 +527,7 @@ mod tests {
     use kv_service::{Header, LeaseCounts};
     use kv_statemachine::AlarmKind;
     use kv_statemachine::watch::WatchCounts;
-    use raft_core::{Index, RoleName, Round, Term};
+    use raft_core::{Index, Round, Term};
 
     use super::*;
 
@@ -515,7 +576,7 @@ mod tests {
             "etcd_server_proposals_applied_total 39",
             "etcd_server_proposals_pending 8",
             "etcd_server_id{server_id=\"2a\"} 1",
-            "etcd_server_version{server_version=\"3.6.0\"} 1",
+            "etcd_server_version{server_version=\"3.7.0\"} 1",
             "etcd_mvcc_db_total_size_in_bytes 600",
             "etcd_debugging_mvcc_keys_total 7",
             "etcd_server_quota_backend_bytes 9",
@@ -525,7 +586,7 @@ mod tests {
             "etcd_debugging_lease_granted_total 5",
             "etcd_debugging_lease_revoked_total 2",
             "etcd_debugging_lease_renewed_total 6",
-            "etcd_server_lease_expired_total 1",
+            "etcd_debugging_server_lease_expired_total 1",
             "# TYPE etcd_debugging_lease_ttl_total histogram",
             ALARM_RAISED,
             "# TYPE etcd_server_leader_changes_seen_total counter",
@@ -549,6 +610,22 @@ mod tests {
         }
         let text = metrics.render_status(&status(two));
         assert_line(&text, "etcd_server_leader_changes_seen_total 3");
+    }
+
+    #[test]
+    fn only_the_leader_counts_a_promotion() {
+        let metrics = Metrics::new(false);
+        for role in [RoleName::Follower, RoleName::Leader] {
+            metrics.notice(&Notice::RoleChanged { role, term: Term(1), leader: None });
+            let promoted = Membership::of_voters([NodeId(1), NodeId(2)]);
+            let mut with_learner = promoted.clone();
+            with_learner.voters.remove(&NodeId(2));
+            for membership in [with_learner, promoted.clone(), promoted] {
+                metrics.notice(&Notice::MembershipChanged { index: Index(1), membership });
+            }
+        }
+        let text = metrics.render_status(&status(None));
+        assert_line(&text, "etcd_server_learner_promote_successes 1");
     }
 
     #[test]

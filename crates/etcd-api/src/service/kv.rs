@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner, consistency, range_stream};
 use crate::messages::stream_response;
+use crate::metrics::Execution;
 use crate::{convert, status};
 
 /// Reads and writes keys.
@@ -37,7 +38,7 @@ impl Kv for KvService {
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
         context.describe(&range.range);
         let served = context.client.serve_range(range, consistency).await;
-        let result = context.hold(served.map_err(status::of_error)?);
+        let result = context.executed(Execution::Range, served.map_err(status::of_error)?);
         context.metrics.count_range();
         let header = context.header(result.revision);
         Ok(Response::new(convert::range_response(result, header)))
@@ -59,7 +60,8 @@ impl Kv for KvService {
         let put = requests::put(request.into_inner());
         context.describe(&KeyRange::single(put.key.clone()));
         let served = context.client.serve_put(put).await;
-        let result = context.hold(served.map_err(|error| context.write_error(error))?);
+        let served = served.map_err(|error| context.write_error(error))?;
+        let result = context.executed(Execution::Put, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::put_response(result, header)))
     }
@@ -72,7 +74,8 @@ impl Kv for KvService {
         let delete = requests::delete_range(request.into_inner());
         context.describe(&delete.range);
         let served = context.client.serve_delete_range(delete).await;
-        let result = context.hold(served.map_err(|error| context.write_error(error))?);
+        let served = served.map_err(|error| context.write_error(error))?;
+        let result = context.executed(Execution::DeleteRange, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::delete_range_response(result, header)))
     }
@@ -87,7 +90,8 @@ impl Kv for KvService {
         let txn = txn.map_err(status::of_kv_error)?;
         first_keys(&txn).inspect(|keys| context.describe(keys));
         let served = context.client.serve_txn(txn, consistency).await;
-        let result = context.hold(served.map_err(|error| context.write_error(error))?);
+        let served = served.map_err(|error| context.write_error(error))?;
+        let result = context.executed(Execution::Txn, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::txn_response(result, header)))
     }

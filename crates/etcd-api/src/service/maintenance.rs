@@ -1,6 +1,7 @@
 //! The service `etcdserverpb.Maintenance`.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::stream;
 use kv_service::{Client, Consistency, Error, NodeStatus};
@@ -61,12 +62,6 @@ impl MaintenanceService {
         let has_effect = has_effect.map_err(|error| self.context.write_error(error))?;
         Ok(has_effect.then_some(alarm).into_iter().collect())
     }
-
-    /// The response for a method that is not implemented yet.
-    fn not_served<T, R>(&self, request: &Request<T>, method: &str) -> Result<Response<R>, Status> {
-        self.context.admit(request, OnLearner::Reject)?;
-        Err(status::not_served(&format!("etcdserverpb.Maintenance/{method}")))
-    }
 }
 
 #[tonic::async_trait]
@@ -100,8 +95,10 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
+        let began = Instant::now();
         let hash =
             context.client.hash_kv(request.get_ref().revision).await.map_err(status::of_error)?;
+        context.metrics.operations().history_hashes.record(began.elapsed());
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
             hash: hash.hash,
@@ -114,7 +111,11 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::HashRequest>,
     ) -> Result<Response<wire::HashResponse>, Status> {
-        self.not_served(&request, "Hash")
+        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let began = Instant::now();
+        let (revision, hash) = context.client.hash().await.map_err(status::of_error)?;
+        context.metrics.operations().hashes.record(began.elapsed());
+        Ok(Response::new(wire::HashResponse { header: Some(context.header(revision)), hash }))
     }
 
     async fn defragment(
@@ -122,7 +123,9 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::DefragmentRequest>,
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
+        let began = Instant::now();
         context.client.defragment().await.map_err(status::of_error)?;
+        context.metrics.operations().defragmentations.record(began.elapsed());
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
     }
@@ -138,15 +141,18 @@ impl Maintenance for MaintenanceService {
             .backup()
             .await
             .map_err(status::of_error)?;
-        let chunks = stream::try_unfold(backup, async |mut backup| {
+        let timer = (Instant::now(), self.context.metrics.operations().backups.clone());
+        let chunks = stream::try_unfold((backup, timer), async |(mut backup, timer)| {
             let Some(blob) = backup.next().await.map_err(status::of_error)? else {
+                let (began, durations) = timer;
+                durations.record(began.elapsed());
                 return Ok(None);
             };
             // As in etcd, there is no header, and the SHA-256 at the end does not count.
             let remaining_bytes = backup.remaining_bytes().saturating_sub(32);
             let version = STORAGE_VERSION.to_owned();
             let chunk = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
-            Ok(Some((chunk, backup)))
+            Ok(Some((chunk, (backup, timer))))
         });
         Ok(Response::new(Box::pin(chunks)))
     }
@@ -169,7 +175,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::DowngradeRequest>,
     ) -> Result<Response<wire::DowngradeResponse>, Status> {
-        self.not_served(&request, "Downgrade")
+        self.context.admit(&request, OnLearner::Reject)?;
+        Err(status::not_served("etcdserverpb.Maintenance/Downgrade"))
     }
 }
 

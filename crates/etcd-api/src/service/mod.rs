@@ -28,7 +28,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::call::Call;
-use crate::metrics::Metrics;
+use crate::metrics::{Execution, Metrics};
 use crate::options::Options;
 use crate::{convert, status};
 
@@ -91,6 +91,12 @@ impl CallContext {
         self.call.hold(served.memory);
         self.call.describe(|summary| summary.applied_in = served.took);
         served.response
+    }
+
+    /// Like [`CallContext::hold`], and records how long the request took in the state machine.
+    pub fn executed<T>(&self, execution: Execution, served: Served<T>) -> T {
+        self.metrics.operations().record(execution, served.took);
+        self.hold(served)
     }
 }
 

@@ -23,8 +23,17 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn members(&self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
-        let view = self.view(consistency).await?;
-        members(&view, &self.inner.replica.status().membership)
+        self.view(consistency).await?;
+        self.known_members()
+    }
+
+    /// The members that this node knows of, without asking the leader.
+    ///
+    /// # Errors
+    ///
+    /// If the disk cannot be read.
+    pub fn known_members(&self) -> Result<Vec<MemberStatus>, Error> {
+        members(&self.inner.reader.view(), &self.inner.replica.status().membership)
             .map_err(|error| Error::Storage(error.to_string()))
     }
 

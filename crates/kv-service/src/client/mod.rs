@@ -25,6 +25,7 @@ mod versions;
 mod watch;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -34,13 +35,13 @@ use kv_statemachine::auth::{Caller, needs_of_txn};
 use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
 use kv_statemachine::watch::WatchCounts;
 use kv_statemachine::{
-    Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
-    DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvReader, KvView, Operation, PutRequest,
-    PutResponse, Reply, Response, TxnRequest, TxnResponse, WriteCost, check_delete_range,
-    check_put, check_txn, codec, cost_bytes,
+    Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
+    DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KvReader, KvView,
+    Operation, PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse, WriteCost,
+    check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use raft_core::{Index, NodeId, RoleName, Term};
-use raft_net::grpc::{DialError, PeerCounts};
+use raft_net::grpc::{DialError, Page, PeerCounts};
 use raft_replica::{NodeHandle, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
 use tokio::runtime::Handle;
@@ -150,6 +151,21 @@ pub struct NodeStatus {
     pub watches: WatchCounts,
 }
 
+/// What a node has done since it started, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeActivity {
+    /// The commands that it has applied.
+    pub applied: Activity,
+    /// The revision of the last compaction; -1 if there was none.
+    pub compact_revision: i64,
+    /// Linearizable reads that got no read index.
+    pub failed_read_indexes: u64,
+    /// Linearizable reads that waited more than 500 ms for one.
+    pub slow_read_indexes: u64,
+    /// Whether a defragmentation is running.
+    pub is_defragmenting: bool,
+}
+
 impl NodeStatus {
     /// Whether the node is a learner, a non-voting member.
     pub fn is_learner(&self) -> bool {
@@ -199,6 +215,8 @@ impl Client {
             defragmenting: Arc::default(),
             backups: Arc::new(Semaphore::new(backup::MAX_CONCURRENT_BACKUPS)),
             encode_status: OnceLock::new(),
+            peer_pages: OnceLock::new(),
+            read_indexes: reads::ReadIndexCounters::default(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
             stopping: CancellationToken::new(),
@@ -275,6 +293,9 @@ pub(crate) struct Inner {
     backups: Arc<Semaphore>,
     /// Encodes the status of this node for other members. Set by [`Client::report_status`].
     pub encode_status: OnceLock<EncodeStatus>,
+    /// Set by [`Client::serve_peer_pages`].
+    pub peer_pages: OnceLock<PeerPages>,
+    read_indexes: reads::ReadIndexCounters,
     /// The runtime for background tasks.
     pub runtime: Handle,
     /// The threads for slow reads.
@@ -284,6 +305,7 @@ pub(crate) struct Inner {
 }
 
 type EncodeStatus = Box<dyn Fn(&Client) -> Bytes + Send + Sync>;
+type PeerPages = fn(&Client, &str) -> Option<Page>;
 
 /// Writes.
 impl Client {
@@ -575,6 +597,31 @@ impl Client {
         }
     }
 
+    /// What the node has done since it started.
+    pub fn activity(&self) -> NodeActivity {
+        let Inner { reader, read_indexes, defragmenting, .. } = &*self.inner;
+        NodeActivity {
+            applied: reader.activity(),
+            compact_revision: reader.view().compact_revision(),
+            failed_read_indexes: read_indexes.failed.load(Ordering::Relaxed),
+            slow_read_indexes: read_indexes.slow.load(Ordering::Relaxed),
+            is_defragmenting: defragmenting.try_lock().is_err(),
+        }
+    }
+
+    /// See [`KvReader::observe_compactions`].
+    pub fn observe_compactions(&self, observer: impl Fn(FinishedCompaction) + Send + 'static) {
+        self.inner.reader.observe_compactions(observer);
+    }
+
+    /// The other members, and whether this node has a connection to each; empty without gRPC.
+    pub fn peer_connections(&self) -> BTreeMap<NodeId, bool> {
+        let Some(transport) = self.inner.handle.transport.upgrade() else { return BTreeMap::new() };
+        let members = self.inner.replica.status().membership.members.into_keys();
+        let others = members.filter(|id| *id != self.inner.handle.member);
+        others.map(|id| (id, transport.format_version(id).is_some())).collect()
+    }
+
     /// The traffic with each peer; empty without gRPC.
     pub fn peer_counts(&self) -> BTreeMap<NodeId, PeerCounts> {
         let transport = self.inner.handle.transport.upgrade();
@@ -591,6 +638,13 @@ impl Client {
     pub fn report_status(&self, encode: impl Fn(&Client) -> Bytes + Send + Sync + 'static) {
         // An error means that it is set already.
         let _ = self.inner.encode_status.set(Box::new(encode));
+    }
+
+    /// Sets the function that returns the page at a path of the peer port. It must not block. Only
+    /// the first call has an effect.
+    pub fn serve_peer_pages(&self, pages: fn(&Client, &str) -> Option<Page>) {
+        // An error means that it is set already.
+        let _ = self.inner.peer_pages.set(pages);
     }
 
     /// Fetches another member's status, as encoded by its [`Client::report_status`].

@@ -13,6 +13,7 @@
 //! Small reads therefore never queue behind large ones. The latest version of a single key is read
 //! on the caller's own task.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use budget::{Meter, Permit};
@@ -47,6 +48,16 @@ impl<T> Served<T> {
     pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Served<U> {
         Served { response: convert(self.response), memory: self.memory, took: self.took }
     }
+}
+
+/// A longer wait for the read index counts as slow. After this time, etcd asks again.
+const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
+
+/// See [`NodeActivity`](crate::NodeActivity).
+#[derive(Default)]
+pub(super) struct ReadIndexCounters {
+    pub failed: AtomicU64,
+    pub slow: AtomicU64,
 }
 
 /// Reads.
@@ -87,7 +98,7 @@ impl Client {
     ) -> Result<Served<RangeResponse>, Error> {
         check_range(&request)?;
         if consistency == Consistency::Linearizable {
-            self.inner.handle.read_index().await?;
+            self.read_index().await?;
         }
         let needs = [Need::Keys(Access::Read, request.range.clone())];
         // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
@@ -139,6 +150,17 @@ impl Client {
         self.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
     }
 
+    /// The latest revision, and the lowest 32 bits of [`Client::state_hash`]. Members that have
+    /// applied the same entries return the same hash.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn hash(&self) -> Result<(i64, u32), Error> {
+        self.authorize_root("").await?;
+        self.read_latest(|view| Ok((view.revision(), view.state_hash()?.0 as u32))).await
+    }
+
     /// Reads the latest state on a thread for long reads.
     ///
     /// # Errors
@@ -160,9 +182,22 @@ impl Client {
     /// Returns the state for a read. A linearizable read waits for the read index first.
     pub(crate) async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
         if consistency == Consistency::Linearizable {
-            self.inner.handle.read_index().await?;
+            self.read_index().await?;
         }
         Ok(self.inner.reader.view())
+    }
+
+    /// Waits for the read index, and counts the wait if it fails or is slow.
+    async fn read_index(&self) -> Result<(), Error> {
+        let (began, counters) = (Instant::now(), &self.inner.read_indexes);
+        let result = self.inner.handle.read_index().await;
+        if began.elapsed() > SLOW_READ_INDEX {
+            counters.slow.fetch_add(1, Ordering::Relaxed);
+        }
+        if result.is_err() {
+            counters.failed.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(result?)
     }
 
     /// Like [`Client::scan`], but authorizes the read against the state that it reads.

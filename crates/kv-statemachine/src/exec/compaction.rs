@@ -63,6 +63,7 @@ pub(crate) fn remove_compacted(
         let Some(previous) = row.kind.previous() else { continue };
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
         if previous.main < target {
+            writer.activity.removed_versions += 1;
             writer.overlay.delete(CHANGES, id(previous));
             writer.overlay.delete(ENDED, id(row.at));
             if row.ends_value {

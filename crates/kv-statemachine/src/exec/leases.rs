@@ -83,6 +83,7 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
         let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
         found.push((key, version));
     }
+    writer.activity.deletes += found.len() as u64;
     writer.delete(found)?;
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));

@@ -147,6 +147,7 @@ fn do_delete(
     } else {
         Vec::new()
     };
+    writer.activity.deletes += 1;
     writer.delete(found)?;
     Ok(DeleteRangeResponse { revision: writer.seen_revision(), deleted, prev_kvs })
 }
@@ -163,6 +164,7 @@ pub(crate) fn txn(
         *budget = ReadBudget::for_txn(budget.bytes, request);
     }
     let mut response = do_steps(writer, request, &taken, &mut reads)?;
+    writer.activity.txns += u64::from(response.responses.len() > 1);
     response.revision = writer.seen_revision();
     let revision = response.revision;
     Ok(reads.or_too_large(Response::Txn(response), revision))

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use raft_storage::StorageError;
 
+use crate::machine::activity::Activity;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{
@@ -31,6 +32,8 @@ pub(crate) struct Writer {
     pub leases: LeaseTotals,
     /// Users and roles.
     pub auth: AuthState,
+    /// What this writer has done.
+    pub activity: Activity,
     /// The number of changes made by the current command. They belong to the next revision.
     changes: u32,
 }
@@ -46,7 +49,18 @@ impl Writer {
         auth: AuthState,
     ) -> Writer {
         let Applied { revision, compact_revision, .. } = *applied;
-        Writer { overlay, counts, revision, compact_revision, alarms, leases, auth, changes: 0 }
+        let (activity, changes) = (Activity::default(), 0);
+        Writer {
+            overlay,
+            counts,
+            revision,
+            compact_revision,
+            alarms,
+            leases,
+            auth,
+            activity,
+            changes,
+        }
     }
 
     /// The readable state, with the changes of the current command so far.
@@ -74,6 +88,8 @@ impl Writer {
 
     /// Writes a key.
     pub fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) -> Result<(), StorageError> {
+        self.activity.puts += 1;
+        self.activity.put_bytes += (key.len() + value.len()) as u64;
         let at = self.next_change();
         let previous = latest(&self.overlay, key)?;
         let (create, version, kind) = match &previous {

@@ -1,8 +1,10 @@
 //! The state machine that Raft drives. It ties the lower layers together: it decodes log entries,
 //! executes them, commits the result, and publishes the new state to readers and watchers.
 
+pub(crate) mod activity;
 pub(crate) mod reader;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use crate::exec::Executor;
 use crate::exec::compaction::remove_compacted;
 use crate::exec::txn::ResponseReads;
 use crate::exec::writer::Writer;
+use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::{Overlay, RowCache};
@@ -54,6 +57,8 @@ pub struct KvStateMachine {
     removal_pace: usize,
     /// See [`KvStateMachine::set_clock`].
     clock: Box<dyn Fn() -> Duration + Send>,
+    /// The revision and start time of each compaction whose history is still being removed.
+    compactions: VecDeque<(i64, Duration)>,
 }
 
 impl KvStateMachine {
@@ -83,10 +88,20 @@ impl KvStateMachine {
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
         let (recent, clock) = (RowCache::default(), Box::new(Duration::default));
-        Ok(KvStateMachine { store, applied, current, reader, recent, removal_pace, clock })
+        let compactions = VecDeque::new();
+        Ok(KvStateMachine {
+            store,
+            applied,
+            current,
+            reader,
+            recent,
+            removal_pace,
+            clock,
+            compactions,
+        })
     }
 
-    /// Sets a monotonic clock, for [`Reply::took`] only. The state never depends on it.
+    /// Sets a monotonic clock, for the durations that are reported. The state never depends on it.
     pub fn set_clock(&mut self, clock: impl Fn() -> Duration + Send + 'static) {
         self.clock = Box::new(clock);
     }
@@ -157,12 +172,20 @@ impl KvStateMachine {
         self.reader.watch_hub().offer(&batch);
         self.store.commit(batch)?;
         self.recent = recent;
-        let Writer { counts, alarms, leases, auth, .. } = writer;
+        let Writer { counts, alarms, leases, auth, activity, .. } = writer;
+        self.reader.add_activity(activity);
         let (view, pages, response_limit) =
             (self.store.view(), Arc::clone(&self.current.pages), self.current.response_limit);
         self.current =
             KvView { view, counts, applied, alarms, leases, auth, pages, response_limit };
         self.reader.publish(self.current.clone());
+        while let Some(&(revision, began)) = self.compactions.front()
+            && !applied.progress.is_pending(revision)
+        {
+            self.compactions.pop_front();
+            let took = (self.clock)() - began;
+            self.reader.report_compaction(FinishedCompaction { revision, took });
+        }
         Ok(())
     }
 
@@ -207,6 +230,7 @@ impl StateMachine for KvStateMachine {
                 (writer, applied) = (self.writer(), self.current.applied);
                 uncommitted = replies.len();
             }
+            let compact_revision = writer.compact_revision;
             advance(&mut self.applied, entry);
             let executor =
                 Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
@@ -239,6 +263,9 @@ impl StateMachine for KvStateMachine {
                 EntryKind::NOOP => None,
                 _ => return Err(codec::unknown(entry, "entries of this kind are")),
             };
+            if writer.compact_revision != compact_revision {
+                self.compactions.push_back((writer.compact_revision, began));
+            }
             // A single entry is timed together with its commit.
             let now = if entries.len() > 1 { (self.clock)() } else { began };
             replies.push(reply.map(|reply| Reply { took: now - began, ..reply }));
@@ -271,6 +298,7 @@ impl StateMachine for KvStateMachine {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
+        self.compactions.clear();
         (self.applied, self.current) = load(self.store.as_ref(), self.current.response_limit)?;
         self.reader.publish(self.current.clone());
         Ok(())

@@ -1,8 +1,9 @@
 //! The handle through which other threads read and watch the store.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::exec::measure::{WriteCost, may_be_expensive, returned_keys};
+use crate::machine::activity::{Activity, FinishedCompaction};
 use crate::mvcc::rows::latest;
 use crate::read::view::{KvView, LatestView};
 use crate::state::alarms::Alarms;
@@ -19,15 +20,24 @@ struct Shared {
     latest: LatestView,
     watch_hub: Arc<WatchHub>,
     auth_observer: OnceLock<AuthObserver>,
+    compaction_observers: Mutex<Vec<CompactionObserver>>,
+    activity: Mutex<Activity>,
 }
 
 type AuthObserver = Box<dyn Fn(AuthEvent<'_>) + Send + Sync>;
+type CompactionObserver = Box<dyn Fn(FinishedCompaction) + Send>;
 
 impl KvReader {
     pub(crate) fn new(first: KvView) -> KvReader {
         let latest = LatestView::new(first);
         let watch_hub = Arc::new(WatchHub::new(latest.clone()));
-        KvReader(Arc::new(Shared { latest, watch_hub, auth_observer: OnceLock::new() }))
+        KvReader(Arc::new(Shared {
+            latest,
+            watch_hub,
+            auth_observer: OnceLock::new(),
+            compaction_observers: Mutex::default(),
+            activity: Mutex::default(),
+        }))
     }
 
     /// Returns the latest applied state. This is cheap: it only copies pointers.
@@ -57,6 +67,25 @@ impl KvReader {
         if let Some(observer) = self.0.auth_observer.get() {
             observer(event);
         }
+    }
+
+    /// Adds a callback for finished compactions. It runs on the apply thread, so it must return
+    /// quickly.
+    pub fn observe_compactions(&self, observer: impl Fn(FinishedCompaction) + Send + 'static) {
+        lock(&self.0.compaction_observers).push(Box::new(observer));
+    }
+
+    pub(crate) fn report_compaction(&self, compaction: FinishedCompaction) {
+        lock(&self.0.compaction_observers).iter().for_each(|observer| observer(compaction));
+    }
+
+    /// What this replica has applied since it was opened.
+    pub fn activity(&self) -> Activity {
+        *lock(&self.0.activity)
+    }
+
+    pub(crate) fn add_activity(&self, more: Activity) {
+        *lock(&self.0.activity) += more;
     }
 
     /// Whether a write may cost much more than its own size, so that it must be
@@ -106,4 +135,8 @@ impl From<KvReader> for Arc<WatchHub> {
     fn from(reader: KvReader) -> Arc<WatchHub> {
         Arc::clone(&reader.0.watch_hub)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

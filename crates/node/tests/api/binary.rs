@@ -18,7 +18,7 @@ fn versions_are_reported() {
     let (code, out, _) = run(&["--version"]);
     assert_eq!(code, Some(0));
     let lines: Vec<&str> = out.lines().collect();
-    assert_eq!(lines[0], "etcd Version: 3.6.0");
+    assert_eq!(lines[0], "etcd Version: 3.7.0");
     assert!(lines.contains(&format!("Balsa Version: {}", env!("CARGO_PKG_VERSION")).as_str()));
     let build = if cfg!(feature = "rocksdb") { "full" } else { "small, without RocksDB" };
     assert!(lines.contains(&format!("Build: {build}").as_str()));

@@ -57,7 +57,7 @@ async fn members_and_prefixes_are_described_as_json() {
 #[tokio::test]
 async fn a_method_that_is_not_served_is_unimplemented() {
     let served = TestServer::start().await;
-    let (status, response) = post(&served, "/v3/maintenance/hash", "", "{}").await;
+    let (status, response) = post(&served, "/v3/maintenance/downgrade", "", "{}").await;
     assert_eq!((status, &response["code"]), (501, &json!(12)));
 }
 

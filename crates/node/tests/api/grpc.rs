@@ -153,7 +153,7 @@ async fn the_maintenance_service_reports_status_hash_and_alarms() {
     served.client.put("a", "1").await.expect("put");
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let status = maintenance.status(wire::StatusRequest {}).await.expect("status").into_inner();
-    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.6.0", "3.6.0"));
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.0", "3.7.0"));
     assert_eq!(status.leader, 0x8e9e_05c5_2164_694d);
     assert_eq!(status.header.expect("response has a header").revision, 2);
     assert!(status.raft_index >= status.raft_applied_index && status.raft_applied_index > 0);
@@ -248,11 +248,32 @@ async fn the_defragment_response_has_no_header() {
 }
 
 #[tokio::test]
+async fn the_hash_covers_keys_and_leases() {
+    let served = TestServer::start().await;
+    let channel = served.channel().await;
+    let hash = async || {
+        let response = MaintenanceClient::new(channel.clone()).hash(wire::HashRequest {}).await;
+        let response = response.expect("hash the state").into_inner();
+        (response.header.expect("response header").revision, response.hash)
+    };
+    let empty = hash().await;
+    let put = wire::PutRequest { key: "key".into(), ..Default::default() };
+    wire::kv_client::KvClient::new(channel.clone()).put(put).await.expect("put");
+    let with_key = hash().await;
+    let mut leases = wire::lease_client::LeaseClient::new(channel.clone());
+    leases.lease_grant(wire::LeaseGrantRequest { id: 1, ttl: 100 }).await.expect("grant a lease");
+    let with_lease = hash().await;
+    assert_eq!([empty.0, with_key.0, with_lease.0], [1, 2, 2]);
+    assert!(empty.1 != with_key.1 && with_key.1 != with_lease.1);
+    assert_eq!(hash().await, with_lease);
+}
+
+#[tokio::test]
 async fn services_that_do_not_exist_yet_return_unimplemented() {
     let served = TestServer::start().await;
     let mut maintenance = MaintenanceClient::new(served.channel().await);
     let rejected =
-        maintenance.hash(wire::HashRequest {}).await.expect_err("method is unimplemented");
+        maintenance.downgrade(wire::DowngradeRequest::default()).await.expect_err("unimplemented");
     assert_eq!(rejected.code(), Code::Unimplemented);
     assert!(rejected.message().contains("is not served by this version"), "{rejected}");
 }

@@ -67,7 +67,7 @@ async fn versions_are_reported() {
     assert!(head.contains("Content-Type: application/json"), "{head}");
     let versions: serde_json::Value = serde_json::from_str(&body).expect("parse JSON");
     for name in ["etcdserver", "etcdcluster", "storage"] {
-        assert_eq!(versions[name], "3.6.0");
+        assert_eq!(versions[name], "3.7.0");
     }
     assert_eq!(versions["balsa"], env!("CARGO_PKG_VERSION"));
 }

@@ -41,5 +41,6 @@ async fn assert_compacts(cluster: &mut TestCluster, leader: usize) {
             })
             .await
             .expect("compact");
+        cluster.wait_for_log(node, &["finished scheduled compaction", "compact-revision"]).await;
     }
 }

@@ -65,6 +65,8 @@ mod etcdctl;
 #[cfg(feature = "rocksdb")]
 mod gateway;
 #[cfg(feature = "rocksdb")]
+mod metrics;
+#[cfg(feature = "rocksdb")]
 mod pages;
 #[cfg(feature = "rocksdb")]
 mod requests;

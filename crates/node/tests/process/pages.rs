@@ -1,4 +1,4 @@
-//! Tests that the health endpoints match etcd's. The same requests are sent to etcd and Balsa
+//! Tests that the health endpoints and the pages of the peer port match etcd's. The same requests are sent to etcd and Balsa
 //! nodes. Status, headers and body must be equal.
 
 use std::collections::BTreeMap;
@@ -10,10 +10,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::harness::{STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
+use super::backups::{stop, use_dirs};
+use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools};
 
 /// The headers that are compared if they are present.
-const HEADERS: [&str; 5] = [
+const HEADERS: [&str; 6] = [
+    "x-etcd-cluster-id",
     "content-type",
     "allow",
     "x-content-type-options",
@@ -44,6 +46,39 @@ async fn a_healthy_node_returns_the_same_pages_as_etcd() {
         pages.push(ask_all(&endpoint, &requests).await);
     }
     compare(&requests, &pages);
+}
+
+/// Patroni finds the client URLs in `/members` of the peer port.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_has_the_same_pages_as_etcd() {
+    let mut cluster = TestCluster::unstarted_on(&etcd_tools().join("etcd"), 1, &[], &[]);
+    let peer = cluster.peer_url(0).replace("http://", "");
+    let mut found = Vec::new();
+    for (program, directory) in [(etcd_tools().join("etcd"), "etcd"), (balsa(), "balsa")] {
+        use_dirs(&mut cluster, &program, directory);
+        cluster.start_all().await;
+        let published = cluster.until("the client URLs", STEP_TIMEOUT, async |_| {
+            let page = ask(&peer, "GET /members").await;
+            Ok(page.lines.concat().contains("clientURLs").then_some(page))
+        });
+        let members = published.await.expect("the member publishes its client URLs");
+
+        // This member has a random id, and no name yet.
+        let mut connection = cluster.connection(0);
+        let added = connection.add_member("http://127.0.0.1:1", true, CALL_TIMEOUT).await;
+        added.expect("add a learner");
+        let listed = ask(&peer, "GET /members").await.lines.concat();
+        let learner = r#","peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#;
+        assert!(listed.contains(learner), "{directory}: {listed}");
+        let version = ask(&peer, "GET /version").await.lines.concat();
+        assert!(version.starts_with(r#"{"etcdserver":"3.7."#), "{directory}: {version}");
+
+        let failures = ["POST /members", "PUT /version", "GET /nowhere"].map(str::to_owned);
+        let failures = ask_all(&peer, &failures).await;
+        found.push((members, failures.iter().map(|page| page.status).collect::<Vec<_>>()));
+        stop(&mut cluster);
+    }
+    assert_eq!(found[0], found[1]);
 }
 
 /// Two of three nodes are stopped, so the last one has no leader.

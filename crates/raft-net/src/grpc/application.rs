@@ -39,7 +39,16 @@ pub trait ApplicationService: Send + Sync {
 
     /// Handles a call to one of these methods, and returns the encoded response.
     fn call(&self, method: &str, request: Bytes) -> ApplicationFuture;
+
+    /// The page at this path, if there is one. It must not block. Anyone who can connect to the
+    /// port may get it with plain HTTP, without a check of the cluster or the protocol version.
+    fn page(&self, _path: &str) -> Option<Page> {
+        None
+    }
 }
+
+/// The response to an HTTP `GET` on the peer port, with its status and headers.
+pub type Page = hyper::Response<String>;
 
 /// A call that is being handled.
 pub type ApplicationFuture = Pin<Box<dyn Future<Output = Result<Bytes, ApplicationError>> + Send>>;

@@ -58,7 +58,7 @@ use crate::tls::Tls;
 use crate::transport::{Peer, Transport};
 
 pub use application::{
-    ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, dial_and_call,
+    ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, Page, dial_and_call,
 };
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};

@@ -1,5 +1,5 @@
 //! The server on the peer port. It accepts lanes, the connections on which peers send their frames,
-//! and serves membership requests and application calls.
+//! and serves membership requests, application calls, and the application's pages.
 //!
 //! A connection that makes no request within the handshake timeout is closed. Connections that end
 //! with an error are counted.
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper::{StatusCode, Version, header};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
@@ -28,7 +29,9 @@ use tonic::server::Grpc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tower_service::Service as _;
 
-use super::application::{ApplicationService, Method, OpaqueCodec, check_cluster, check_version};
+use super::application::{
+    ApplicationService, Method, OpaqueCodec, Page, check_cluster, check_version,
+};
 use super::counters::PeerCounters;
 use super::headers::CheckedHeaders;
 use super::message_limit;
@@ -42,6 +45,8 @@ use crate::transport::TransportEvent;
 
 /// The maximum timeout of a membership change.
 const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum size of the head of an HTTP/1 request, in bytes.
+const MAX_HEAD_BYTES: usize = 16 * 1024;
 
 /// The service on the peer port.
 pub struct PeerService {
@@ -277,7 +282,9 @@ impl PeerPort {
         let service = PeerServer::new(service)
             .max_decoding_message_size(message_limit(options))
             .max_encoding_message_size(message_limit(options));
-        let mut builder = Builder::new(TokioExecutor::new()).http2_only();
+        let mut builder = Builder::new(TokioExecutor::new());
+        // HTTP/1 has no pings, so an idle connection could stay open forever.
+        builder.http1().keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -298,12 +305,16 @@ impl PeerPort {
         }
     }
 
-    /// Passes a request to the application if it is for one of its methods, and to [`PeerService`]
-    /// otherwise.
+    /// Passes a gRPC call to the application if it is for one of its methods, and to
+    /// [`PeerService`] otherwise. Any other request is for a page.
     fn route(
         &self,
         request: hyper::Request<Incoming>,
     ) -> BoxFuture<hyper::Response<Body>, Infallible> {
+        if request.version() != Version::HTTP_2 || request.method() != hyper::Method::POST {
+            let page = self.page(request.method(), request.uri().path());
+            return Box::pin(async move { Ok(page.map(Body::new)) });
+        }
         let request = request.map(CheckedHeaders::new);
         let (path, cluster) = (request.uri().path(), self.shared.identity.cluster);
         let application = self.application.as_ref();
@@ -316,6 +327,17 @@ impl PeerPort {
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit);
         Box::pin(async move { Ok(server.unary(method, request).await) })
+    }
+
+    fn page(&self, method: &hyper::Method, path: &str) -> Page {
+        let failure = match self.application.as_ref().and_then(|service| service.page(path)) {
+            Some(page) if method == hyper::Method::GET => return page,
+            Some(_) => hyper::Response::builder()
+                .status(StatusCode::METHOD_NOT_ALLOWED)
+                .header(header::ALLOW, "GET"),
+            None => hyper::Response::builder().status(StatusCode::NOT_FOUND),
+        };
+        failure.body(String::new()).expect("the status and the header are valid")
     }
 
     async fn serve_http(&self, stream: Connection) -> Result<(), String> {

@@ -56,8 +56,8 @@ async fn compare(flags: &str) {
 fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
     let method = line.split(' ').next().unwrap_or_default();
     match (caller, method) {
-        // These methods are not implemented yet.
-        ("root" | "before", "Hash" | "Downgrade") => error.starts_with("Unimplemented"),
+        // This method is not implemented.
+        ("root" | "before", "Downgrade") => error.starts_with("Unimplemented"),
         // After a password change, etcd still accepts the old JWT for requests that touch no keys.
         ("old password", _) if error.ends_with("revision of auth store is old") => true,
         // etcd closes this stream without giving a reason.
@@ -113,6 +113,10 @@ fn masked(line: &str, mut response: Value) -> Value {
     };
     message["header"] = message["header"]["revision"].take();
     message["token"] = message["token"].is_string().into();
+    // This hash depends on how the data is stored.
+    if line.starts_with("Hash ") {
+        message["hash"].take();
+    }
     if line.starts_with("LeaseTimeToLive") {
         message["TTL"].take();
     }

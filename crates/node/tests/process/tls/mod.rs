@@ -61,8 +61,7 @@ async fn request_version(stream: &mut ClientStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_certificates_are_accepted_as_by_etcd() {
-    // etcd's peers use HTTP/1.
-    for (program, peer_options) in [(balsa(), ""), (etcd_tools().join("etcd"), "--http1.1")] {
+    for program in [balsa(), etcd_tools().join("etcd")] {
         let mut cluster = TestCluster::unstarted_on(&program, 1, &[], &[]);
         let ca = cluster.use_mutual_tls();
         ca.issue_with("expired", &[], expire);
@@ -112,7 +111,8 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
             for version in ["--tlsv1.3", "--tls-max 1.2"] {
                 let found = (
                     gets_response(&cluster, &clients, cert, version),
-                    gets_response(&cluster, &peers, cert, &format!("{version} {peer_options}")),
+                    // etcd's peer port has no HTTP/2.
+                    gets_response(&cluster, &peers, cert, &format!("{version} --http1.1")),
                 );
                 assert_eq!(found, (as_client, as_peer), "{program:?}: {cert:?} {version}");
             }

@@ -1,0 +1,92 @@
+//! The durations of operations on the store, under etcd's names.
+
+use std::time::{Duration, SystemTime};
+
+use ::metrics::{Gauge, Histogram};
+use kv_service::Client;
+
+use super::Registry;
+
+/// The name of the only histogram in milliseconds.
+pub const COMPACTION_MILLISECONDS: &str =
+    "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds";
+
+/// A request of the KV service that reads or changes the state.
+#[derive(Clone, Copy, Debug)]
+pub enum Execution {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+}
+
+/// One histogram for each operation.
+pub struct Operations {
+    pub hashes: Histogram,
+    pub history_hashes: Histogram,
+    pub defragmentations: Histogram,
+    pub backups: Histogram,
+    compactions: Histogram,
+    last_compaction: Gauge,
+    /// By [`Execution`]. Only extensive metrics have them, since they add work to every request.
+    executions: Option<[Histogram; 4]>,
+}
+
+impl Operations {
+    pub fn new(registry: &Registry, extensive: bool) -> Operations {
+        let seconds = |name, help| registry.seconds(name, help, &[]);
+        let success = || ("success", "true".to_owned());
+        let range = || {
+            let help = "The time to read a range, without the time in queues.";
+            registry.seconds("etcd_server_range_duration_seconds", help, &[success()])
+        };
+        let apply = |operation: &str| {
+            let help = "The time to apply a write that this member serves.";
+            let labels = [("op", operation.to_owned()), success(), ("version", "v3".to_owned())];
+            registry.seconds("etcd_server_apply_duration_seconds", help, &labels)
+        };
+        Operations {
+            hashes: seconds("etcd_mvcc_hash_duration_seconds", "The time to hash the state."),
+            history_hashes: seconds(
+                "etcd_mvcc_hash_rev_duration_seconds",
+                "The time to hash the history up to a revision.",
+            ),
+            defragmentations: seconds(
+                "etcd_disk_backend_defrag_duration_seconds",
+                "The time to defragment the state.",
+            ),
+            backups: seconds(
+                "etcd_disk_backend_snapshot_duration_seconds",
+                "The time to send a backup to a client.",
+            ),
+            compactions: registry.histogram(
+                COMPACTION_MILLISECONDS,
+                "The time to remove the history of a compaction, in milliseconds.",
+                &[],
+            ),
+            last_compaction: registry.gauge(
+                "etcd_debugging_mvcc_db_compaction_last",
+                "When the last compaction finished, as a Unix timestamp; 0 if none since the start.",
+                &[],
+            ),
+            executions: extensive
+                .then(|| [range(), apply("Put"), apply("DeleteRange"), apply("Txn")]),
+        }
+    }
+
+    /// Records the compactions of this client's node from now on.
+    pub fn observe_compactions(&self, client: &Client) {
+        let (durations, last) = (self.compactions.clone(), self.last_compaction.clone());
+        client.observe_compactions(move |compaction| {
+            durations.record(compaction.took.as_secs_f64() * 1000.0);
+            last.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as f64);
+        });
+    }
+
+    /// Records how long the state machine took for a request that succeeded.
+    pub fn record(&self, execution: Execution, took: Duration) {
+        if let Some(histograms) = &self.executions {
+            histograms[execution as usize].record(took);
+        }
+    }
+}
