@@ -284,16 +284,25 @@ impl NodeBuilder {
         if !settings.has_log_in_data_dir() || directory::identify(&settings.data_dir)?.is_some() {
             return Ok(());
         }
+        match self.find_etcd_data("member")? {
+            Some(found) => Err(StartError::EtcdData { directory: found.display().to_string() }),
+            None => Ok(()),
+        }
+    }
+
+    /// The first directory where etcd may keep this member's data and which has this file.
+    pub(crate) fn find_etcd_data(&self, file: &str) -> Result<Option<&Path>, StorageError> {
+        let settings = self.replica.settings();
         // A member that joins a cluster gets its data from the other members.
         let etcd_data_dir = self.etcd_data_dir.as_ref().filter(|_| !settings.joins);
         for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
-            let data = data_dir.join("member");
-            let failed = |error| StorageError::io("look into", data.display().to_string(), error);
-            if data.try_exists().map_err(failed)? {
-                return Err(StartError::EtcdData { directory: data_dir.display().to_string() });
+            let path = data_dir.join(file);
+            let failed = |error| StorageError::io("look into", path.display().to_string(), error);
+            if path.try_exists().map_err(failed)? {
+                return Ok(Some(data_dir));
             }
         }
-        Ok(())
+        Ok(None)
     }
 }
 

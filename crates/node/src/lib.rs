@@ -17,6 +17,8 @@
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
 //! acknowledged write is lost.
 
+#[cfg(feature = "server")]
+mod adopt;
 mod builder;
 mod node;
 mod restore;

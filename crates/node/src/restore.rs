@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
-use kv_statemachine::backup::{BackupError, Imported, import, unapplied_entries};
+use kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
 use raft_core::{HardState, NodeId};
 use raft_replica::StartError;
 use raft_replica::directory::{self, Owner};
@@ -16,6 +16,10 @@ use raft_replica::membership::restored_cluster_id;
 use raft_storage::{LogWrite, StateMachine, StorageError};
 
 use crate::builder::{NodeBuilder, open_store};
+
+/// The database and the WAL in etcd's data directory.
+pub(crate) const ETCD_DATABASE: &str = "member/snap/db";
+pub(crate) const ETCD_WAL: &str = "member/wal";
 
 /// What to restore from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,10 +99,24 @@ impl NodeBuilder {
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
         let owner = settings.bootstrap_owner()?;
-        let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
         let (path, file) = source.open()?;
+        let restore = directory::Restore::begin(&settings.data_dir)?;
+        let restored = self.import(&restore, owner, &path, &file, revision_bump)?;
+        restore.finish()?;
+        Ok(restored)
+    }
 
-        let restore = directory::Restore::begin(data_dir)?;
+    /// Writes the snapshot and the log of a restore from the database `file` at `path`.
+    pub(crate) fn import(
+        &self,
+        restore: &directory::Restore<'_>,
+        owner: Owner,
+        path: &Path,
+        file: &File,
+        revision_bump: u64,
+    ) -> Result<Restored, RestoreError> {
+        let settings = self.replica.settings();
+        let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
         let store =
             open_store(&restore.temporary(), &owner, seed, self.kv.memory_limit, self.in_memory)?;
         store.keep_compactions_within(u64::MAX)?;
@@ -106,7 +124,7 @@ impl NodeBuilder {
         let Imported { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
-                error => unusable(&path, error),
+                error => unusable(path, error),
             })?;
         let mut sink = directory::open_snapshots(data_dir, settings.disk_reserve)?.create()?;
         let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
@@ -117,7 +135,7 @@ impl NodeBuilder {
         let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..owner }, seed)?;
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
-        let restored = Restored {
+        Ok(Restored {
             cluster,
             member: owner.node,
             revision: view.revision(),
@@ -125,10 +143,7 @@ impl NodeBuilder {
             leases: view.lease_count(),
             users: view.auth().users().count() as u64,
             keys_of_missing_leases,
-        };
-        drop((view, machine, log));
-        restore.finish()?;
-        Ok(restored)
+        })
     }
 }
 
@@ -137,7 +152,7 @@ impl RestoreSource {
     fn open(&self) -> Result<(PathBuf, File), RestoreError> {
         let path = match self {
             RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
-            RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join("member/snap/db"),
+            RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join(ETCD_DATABASE),
         };
         if path.is_dir() {
             return Err(unusable(
@@ -148,19 +163,20 @@ impl RestoreSource {
         if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
             return Err(unusable(&path, "it is missing, so this is not an etcd data directory"));
         }
-        let file = File::open(&path).map_err(|error| unusable(&path, error))?;
-        // etcd holds a lock on its database while it runs.
-        if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
-            return Err(unusable(&path, "it is in use; stop etcd first"));
-        }
+        let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
         let problem = match self {
-            RestoreSource::File(_) => check_hash(&file).map_err(BackupError::from),
-            RestoreSource::UncheckedFile(_) => Ok(None),
+            RestoreSource::File(_) => {
+                check_hash(&file).unwrap_or_else(|error| Some(error.to_string()))
+            }
+            RestoreSource::UncheckedFile(_) => None,
             RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
-                check_wal(&file, wal_dir.as_ref().unwrap_or(&data_dir.join("member/wal")))
+                let wal_dir = wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
+                read_complete_member(&file, &wal_dir).err().map(|why| {
+                    format!("{why}. To go on without such writes, restore this file with --skip-hash-check")
+                })
             }
         };
-        match problem.map_err(|error| unusable(&path, error))? {
+        match problem {
             Some(problem) => Err(unusable(&path, problem)),
             None => Ok((path, file)),
         }
@@ -191,25 +207,39 @@ fn check_hash(mut file: &File) -> io::Result<Option<String>> {
     Ok((hash.finish().as_ref() != expected).then(|| why.to_owned()))
 }
 
-/// Checks for writes that are only in etcd's write-ahead log. Returns the problem, if any.
-fn check_wal(database: &File, directory: &Path) -> Result<Option<String>, BackupError> {
-    let listed = fs::read_dir(directory).into_iter().flatten();
-    let mut files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+/// Opens a database unless etcd is running on it. etcd cannot start until the file is closed.
+pub(crate) fn open_unused(path: &Path) -> Result<File, String> {
+    let file = File::open(path).map_err(|error| error.to_string())?;
+    match file.try_lock_shared() {
+        Err(TryLockError::WouldBlock) => Err("it is in use; stop etcd first".to_owned()),
+        // etcd does not run on a file system without locks.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
+    }
+}
+
+/// Reads a stopped etcd's member, unless some of its writes may be only in the write-ahead log.
+pub(crate) fn read_complete_member(database: &File, wal_dir: &Path) -> Result<EtcdMember, String> {
+    let listed = fs::read_dir(wal_dir).into_iter().flatten();
+    let files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
+    let mut files = files.map_err(|error| error.to_string())?;
     files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
     files.sort();
-    let problem = if files.is_empty() {
-        format!("it may lack writes, and {} has no log to compare it with", directory.display())
-    } else {
-        let files = files.iter().map(|path| File::open(path).map(BufReader::new));
-        match unapplied_entries(database, files)? {
-            0 => return Ok(None),
-            count => format!("it may lack the last {count} entries of etcd's log"),
-        }
-    };
-    Ok(Some(format!(
-        "{problem}. Start etcd again, stop its clients, and take a snapshot. To go on without \
-         such writes, restore this file with --skip-hash-check"
-    )))
+    if files.is_empty() {
+        return Err(format!(
+            "it may lack writes, and {} has no log to compare it with. If etcd had a --wal-dir, \
+             pass that flag",
+            wal_dir.display()
+        ));
+    }
+    let files = files.iter().map(|path| File::open(path).map(BufReader::new));
+    let member = EtcdMember::read(database, files).map_err(|error| error.to_string())?;
+    match member.unapplied_entries() {
+        0 => Ok(member),
+        count => Err(format!(
+            "it may lack the last {count} entries of etcd's log. Start etcd again, stop its \
+             clients, and then take a snapshot or stop etcd with SIGTERM"
+        )),
+    }
 }
 
 fn unusable(path: &Path, why: impl ToString) -> RestoreError {

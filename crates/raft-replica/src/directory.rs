@@ -37,6 +37,8 @@ const STATE: &str = "state";
 const CLEARING: &str = "clearing";
 /// This directory exists from the start of a [`Restore`] until the restore has succeeded.
 const RESTORING: &str = "restoring";
+/// The same for a restore that [converts](Restore::convert) the files of another program.
+const CONVERTING: &str = "converting";
 /// This file exists from the end of a [`Restore`] until the first start.
 const RESTORED: &str = "restored";
 /// The root of a file system has this directory.
@@ -54,6 +56,11 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
                    directory to start with an empty state";
         return Err(rejected(data_dir, why));
     }
+    if is_converting(data_dir)? {
+        let why = "a conversion of other data into it has not finished: put that data back, or \
+                   delete the directory to start with an empty state";
+        return Err(rejected(data_dir, why));
+    }
     if exists(&data_dir.join(CLEARING))? {
         clear(data_dir)?;
     }
@@ -61,10 +68,21 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
     if exists(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
 }
 
+/// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
+///
+/// # Errors
+///
+/// If the directory cannot be read.
+pub fn is_converting(data_dir: &Path) -> Result<bool, StorageError> {
+    exists(&data_dir.join(CONVERTING))
+}
+
 /// A data directory that is being restored from a backup. No node can start on it before
 /// [`Restore::finish`], since the node would start with an empty state.
 pub struct Restore<'a> {
     data_dir: &'a Path,
+    /// [`RESTORING`] or [`CONVERTING`].
+    marker: &'static str,
     /// The data directory itself, locked against other restores.
     _lock: fs::File,
 }
@@ -76,24 +94,55 @@ impl Restore<'_> {
     ///
     /// If the directory has other files, is locked by another restore, or cannot be written.
     pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
+        Restore::begin_with(data_dir, RESTORING, &[data_dir.to_owned()])
+    }
+
+    /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
+    /// The directory may hold the files of another program, which are left alone. The first start
+    /// does not compare the members with the settings.
+    ///
+    /// # Errors
+    ///
+    /// As [`Restore::begin`], if other files are where a node keeps its own.
+    pub fn convert(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
+        let parts = [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name));
+        Restore::begin_with(data_dir, CONVERTING, &parts)
+    }
+
+    /// Unless an earlier attempt has left `marker`, the directories `unused` must have no files. A
+    /// later attempt would delete them.
+    fn begin_with<'a>(
+        data_dir: &'a Path,
+        marker: &'static str,
+        unused: &[PathBuf],
+    ) -> Result<Restore<'a>, StorageError> {
         let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
         files(data_dir)?;
         let lock = fs::File::open(data_dir).map_err(failed)?;
         lock.try_lock().map_err(|_| rejected(data_dir, "another restore is using it"))?;
-        let marker = data_dir.join(RESTORING);
-        if exists(&marker)? {
-            empty(&marker).map_err(failed)?;
+        let temporary = data_dir.join(marker);
+        if exists(&temporary)? {
+            empty(&temporary).map_err(failed)?;
             clear(data_dir)?;
-        } else if has_files(data_dir).map_err(failed)? {
-            return Err(rejected(data_dir, "it is not empty; restore into a new directory"));
+        } else {
+            // This fails if the other kind of restore is unfinished.
+            identify(data_dir)?;
+            for directory in unused {
+                if exists(directory)? && has_files(directory).map_err(failed)? {
+                    return Err(rejected(
+                        directory,
+                        "it is not empty; restore into a new directory",
+                    ));
+                }
+            }
         }
-        files(&marker)?;
-        Ok(Restore { data_dir, _lock: lock })
+        files(&temporary)?;
+        Ok(Restore { data_dir, marker, _lock: lock })
     }
 
     /// A directory for temporary files.
     pub fn temporary(&self) -> PathBuf {
-        self.data_dir.join(RESTORING)
+        self.data_dir.join(self.marker)
     }
 
     /// Deletes the temporary files. From now on a node can start.
@@ -102,10 +151,9 @@ impl Restore<'_> {
     ///
     /// If the directory cannot be written.
     pub fn finish(self) -> Result<(), StorageError> {
-        let restored = self.data_dir.join(RESTORED);
-        let created = fs::File::create(&restored).and_then(|_| sync(self.data_dir));
-        created
-            .map_err(|error| StorageError::io("create", restored.display().to_string(), error))?;
+        if self.marker == RESTORING {
+            write_note(self.data_dir, RESTORED, "")?;
+        }
         let marker = self.temporary();
         let removed = fs::remove_dir_all(&marker).and_then(|()| sync(self.data_dir));
         removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
@@ -119,6 +167,47 @@ impl Drop for Restore<'_> {
     }
 }
 
+/// Writes a small file in a data directory, durably. A crash leaves the old text or the new one.
+///
+/// # Errors
+///
+/// If the directory cannot be written.
+pub fn write_note(data_dir: &Path, name: &str, text: &str) -> Result<(), StorageError> {
+    let (path, part) = (data_dir.join(name), data_dir.join(format!("{name}.part")));
+    let write = || {
+        fs::write(&part, text)?;
+        fs::File::open(&part)?.sync_all()?;
+        fs::rename(&part, &path)?;
+        sync(data_dir)
+    };
+    write().map_err(|error| StorageError::io("create", path.display().to_string(), error))
+}
+
+/// Reads the text of [`write_note`]; `None` if there is no such file.
+///
+/// # Errors
+///
+/// If the file cannot be read.
+pub fn read_note(data_dir: &Path, name: &str) -> Result<Option<String>, StorageError> {
+    let path = data_dir.join(name);
+    match fs::read_to_string(&path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::io("read", path.display().to_string(), error)),
+    }
+}
+
+/// Deletes the file of [`write_note`], durably.
+///
+/// # Errors
+///
+/// If there is no such file, or the directory cannot be written.
+pub fn remove_note(data_dir: &Path, name: &str) -> Result<(), StorageError> {
+    let path = data_dir.join(name);
+    let removed = fs::remove_file(&path).and_then(|()| sync(data_dir));
+    removed.map_err(|error| StorageError::io("remove", path.display().to_string(), error))
+}
+
 /// Whether the directory was restored, and no node has run with it yet.
 pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
     exists(&data_dir.join(RESTORED))
@@ -126,9 +215,7 @@ pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
 
 /// Records that a node has started on a restored directory.
 pub(crate) fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
-    let marker = data_dir.join(RESTORED);
-    let removed = fs::remove_file(&marker).and_then(|()| sync(data_dir));
-    removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
+    remove_note(data_dir, RESTORED)
 }
 
 /// Whether a directory contains anything but empty directories, which may be symlinks or mount
@@ -380,6 +467,32 @@ mod tests {
         );
         begin_log(data_dir);
         assert!(disk.path().join("identity").exists());
+    }
+
+    #[test]
+    fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
+        let home = tempfile::tempdir().expect("create a directory");
+        let (data_dir, other) = (home.path(), home.path().join("other"));
+        fs::write(&other, "").expect("write a file");
+        let conversion = Restore::convert(data_dir).expect("begin a conversion");
+        let owner = Owner { node: NodeId(2), cluster: 2, bootstrap: SnapshotMeta::default() };
+        open_log(data_dir, &owner, 1).expect("open the log");
+        drop(conversion);
+        assert!(identify(data_dir).is_err(), "no node starts on half of the data");
+        assert!(Restore::begin(data_dir).is_err());
+
+        Restore::convert(data_dir).and_then(Restore::finish).expect("convert again");
+        assert!(identify(data_dir).expect("identify the directory").is_none());
+        assert!(other.exists());
+    }
+
+    #[test]
+    fn a_conversion_does_not_take_over_files_that_it_would_delete() {
+        let home = tempfile::tempdir().expect("create a directory");
+        fs::create_dir(home.path().join(SNAPSHOTS)).expect("create a directory");
+        fs::write(home.path().join(SNAPSHOTS).join("backup.db"), "").expect("write a file");
+        assert!(Restore::convert(home.path()).is_err());
+        assert!(!is_converting(home.path()).expect("read the directory"));
     }
 
     #[test]

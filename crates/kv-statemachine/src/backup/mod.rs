@@ -36,7 +36,7 @@ use raft_storage::StorageError;
 
 pub use export::Export;
 pub use import::{Imported, import};
-pub use wal::unapplied_entries;
+pub use wal::EtcdMember;
 
 /// The etcd version whose storage layout backups use.
 pub const STORAGE_VERSION: &str = "3.6.0";
@@ -44,6 +44,7 @@ pub const STORAGE_VERSION: &str = "3.6.0";
 const KEYS: &str = "key";
 const LEASES: &str = "lease";
 const META: &str = "meta";
+const MEMBERS: &str = "members";
 const AUTH: &str = "auth";
 const USERS: &str = "authUsers";
 const ROLES: &str = "authRoles";

@@ -1,4 +1,5 @@
-//! Checks that a stopped etcd's database contains all writes in its write-ahead log (WAL).
+//! Reads who a stopped etcd is, and whether its database contains all writes in its write-ahead log
+//! (WAL).
 //!
 //! etcd acknowledges a write once it is in the WAL, and commits its database up to 100 ms later. If
 //! etcd was killed, its database may therefore be missing acknowledged writes.
@@ -9,40 +10,84 @@
 
 use std::io::{self, Read, Seek};
 
-use super::bolt::Reader;
-use super::{APPLIED_INDEX, BackupError, META, invalid};
-use crate::codec::backup as codec;
+use bytes::Bytes;
 
-/// Counts the WAL entries that are not in the database, up to the last non-empty one. `wal_files`
-/// must be sorted by name.
-///
-/// # Errors
-///
-/// If a file is unreadable or corrupt.
-pub fn unapplied_entries<W: Read>(
-    database: impl Read + Seek,
-    wal_files: impl IntoIterator<Item = io::Result<W>>,
-) -> Result<u64, BackupError> {
-    let applied = Reader::open(database)?.get(META, APPLIED_INDEX)?;
-    let applied = applied.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-    let mut last = 0;
-    for file in wal_files {
-        let mut file = file?;
-        while let Some(record) = next_record(&mut file)? {
-            match codec::read_wal_entry(&record) {
-                // An entry overwrites all entries from its index on. A new leader's entry is empty.
-                Some((index, true)) => last = last.min(index.saturating_sub(1)),
-                Some((index, false)) => last = index,
-                None => {}
+use super::bolt::Reader;
+use super::{APPLIED_INDEX, BackupError, MEMBERS, META, invalid};
+use crate::codec::backup::{self as codec, WalRecord};
+
+/// The 64 MB that etcd preallocates for a file are compared in chunks of this size.
+static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
+
+/// What the data directory of a stopped etcd says about its member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EtcdMember {
+    /// The id of the member.
+    pub id: u64,
+    /// The id of its cluster.
+    pub cluster: u64,
+    /// The members that the database lists, each as JSON.
+    pub members: Vec<Bytes>,
+    /// The index of the last entry that the database includes.
+    pub applied: u64,
+    /// The index of the last entry in the WAL that is not empty.
+    pub last: u64,
+    /// The highest term of any entry or snapshot in the WAL. The entries that create the initial
+    /// members have term 1, and every leader has a higher one.
+    pub term: u64,
+}
+
+impl EtcdMember {
+    /// Reads the database and the WAL. `wal_files` must be sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// If a file is unreadable or corrupt.
+    pub fn read<W: Read>(
+        database: impl Read + Seek,
+        wal_files: impl IntoIterator<Item = io::Result<W>>,
+    ) -> Result<EtcdMember, BackupError> {
+        let mut database = Reader::open(database)?;
+        let applied = database.get(META, APPLIED_INDEX)?.and_then(|row| row[..].try_into().ok());
+        let mut found =
+            EtcdMember { applied: applied.map_or(0, u64::from_be_bytes), ..EtcdMember::default() };
+        database.for_each(MEMBERS, &mut |_, member| {
+            found.members.push(member);
+            Ok(())
+        })?;
+        for file in wal_files {
+            let mut file = file?;
+            while let Some(record) = next_record(&mut file)? {
+                match codec::read_wal_record(&record).ok_or_else(corrupted)? {
+                    Some(WalRecord::Owner { member, cluster }) => {
+                        (found.id, found.cluster) = (member, cluster);
+                    }
+                    // An entry overwrites all entries from its index on. A new leader's is empty.
+                    Some(WalRecord::Entry { term, index, is_empty }) => {
+                        let before = found.last.min(index.saturating_sub(1));
+                        found.last = if is_empty { before } else { index };
+                        found.term = found.term.max(term);
+                    }
+                    Some(WalRecord::Snapshot { term }) => found.term = found.term.max(term),
+                    None => {}
+                }
             }
         }
+        Ok(found)
     }
-    Ok(last.saturating_sub(applied))
+
+    /// The number of entries that are only in the WAL.
+    pub fn unapplied_entries(&self) -> u64 {
+        self.last.saturating_sub(self.applied)
+    }
+}
+
+fn corrupted() -> BackupError {
+    invalid("etcd's WAL is corrupt, so missing writes cannot be detected")
 }
 
 /// Returns `None` after the last record.
 fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
-    let corrupted = || invalid("etcd's WAL is corrupt, so missing writes cannot be detected");
     let mut read = |length: u64| {
         let mut bytes = Vec::new();
         file.by_ref().take(length).read_to_end(&mut bytes).map(|_| bytes)
@@ -50,9 +95,9 @@ fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
     let field = read(8)?.try_into().map_or(0, u64::from_le_bytes);
     if field == 0 {
         loop {
-            match read(1 << 16)? {
+            match read(ZEROS.len() as u64)? {
                 rest if rest.is_empty() => return Ok(None),
-                rest if rest.iter().any(|byte| *byte != 0) => return Err(corrupted()),
+                rest if rest != ZEROS[..rest.len()] => return Err(corrupted()),
                 _ => {}
             }
         }

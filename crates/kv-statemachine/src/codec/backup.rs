@@ -139,33 +139,66 @@ pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     Some((String::from_utf8(name.into()).ok()?, permissions))
 }
 
+/// What a record of etcd's WAL says.
+pub enum WalRecord {
+    /// The ids of the member that writes the WAL, and of its cluster.
+    Owner {
+        member: u64,
+        cluster: u64,
+    },
+    Entry {
+        term: u64,
+        index: u64,
+        is_empty: bool,
+    },
+    /// A snapshot that ends with an entry of this term.
+    Snapshot {
+        term: u64,
+    },
+}
+
 /// etcd's `walpb.Record`, without the checksum.
 #[derive(Message)]
-struct WalRecord {
+struct RecordMessage {
     #[prost(int64, tag = "1")]
     kind: i64,
     #[prost(bytes = "vec", tag = "3")]
     data: Vec<u8>,
 }
 
-/// The type of a record that contains a [`WalEntry`].
-const ENTRY_RECORD: i64 = 2;
-
-/// etcd's `raftpb.Entry`, without type and term.
+/// The start of etcd's `etcdserverpb.Metadata` (member, cluster) or `walpb.Snapshot` (index, term).
 #[derive(Message)]
-struct WalEntry {
+struct TwoNumbers {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(uint64, tag = "2")]
+    second: u64,
+}
+
+/// etcd's `raftpb.Entry`, without its type.
+#[derive(Message)]
+struct EntryMessage {
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
     #[prost(bytes = "vec", tag = "4")]
     data: Vec<u8>,
 }
 
-/// Returns the index of the entry in an etcd WAL record, and whether the entry is empty. Also
-/// returns `None` for records of other types.
-pub fn read_wal_entry(record: &[u8]) -> Option<(u64, bool)> {
-    let record = WalRecord::decode(record).ok().filter(|record| record.kind == ENTRY_RECORD)?;
-    let entry = WalEntry::decode(&record.data[..]).ok()?;
-    Some((entry.index, entry.data.is_empty()))
+/// The inner `None` stands for the other types of records.
+pub fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
+    let RecordMessage { kind, data } = Message::decode(record).ok()?;
+    let numbers = || TwoNumbers::decode(&data[..]).ok().map(|it| (it.first, it.second));
+    Some(match kind {
+        1 => Some(numbers().map(|(member, cluster)| WalRecord::Owner { member, cluster })?),
+        2 => {
+            let EntryMessage { term, index, data } = Message::decode(&data[..]).ok()?;
+            Some(WalRecord::Entry { term, index, is_empty: data.is_empty() })
+        }
+        5 => Some(numbers().map(|(_index, term)| WalRecord::Snapshot { term })?),
+        _ => None,
+    })
 }
 
 #[cfg(test)]

@@ -162,7 +162,7 @@ async fn a_port_in_use_is_reported() {
     drop(taken);
 }
 
-/// Balsa cannot read etcd's data, so it refuses to start in an etcd data directory. Otherwise a
+/// A node does not start in a directory of etcd that it cannot adopt. Otherwise a
 /// user who replaces `etcd` with `balsa` would find an empty store.
 #[tokio::test]
 async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {

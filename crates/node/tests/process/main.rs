@@ -59,6 +59,8 @@ mod disks;
 
 // Full suite: these need etcd, curl or openssl.
 #[cfg(feature = "rocksdb")]
+mod adoption;
+#[cfg(feature = "rocksdb")]
 mod backups;
 #[cfg(feature = "rocksdb")]
 mod etcdctl;

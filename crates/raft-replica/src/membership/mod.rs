@@ -73,10 +73,19 @@ fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
 
 /// The initial membership of a new cluster, identical on all initial members.
 pub(crate) fn bootstrap(initial_members: &[InitialMember], token: &str) -> SnapshotMeta {
-    let members = initial_members.iter().map(|initial_member| {
-        let member = Member { storage_id: None, context: encode(initial_member) };
-        (member_id(&initial_member.peer_urls, token), member)
-    });
+    bootstrap_with_ids(
+        initial_members.iter().map(|member| (member_id(&member.peer_urls, token), member)),
+    )
+}
+
+/// The initial membership of a new cluster whose members already have ids. Names and URLs must not
+/// contain line breaks.
+pub fn bootstrap_with_ids<'a>(
+    members: impl IntoIterator<Item = (NodeId, &'a InitialMember)>,
+) -> SnapshotMeta {
+    let members = members
+        .into_iter()
+        .map(|(id, member)| (id, Member { storage_id: None, context: encode(member) }));
     SnapshotMeta::bootstrap(Membership::new(members))
 }
 

@@ -148,7 +148,7 @@ pub fn backups(bytes: &[u8]) {
         let damage = input.short_bytes();
         file[from..].iter_mut().zip(damage).for_each(|(byte, damage)| *byte = *damage);
     }
-    let _ = backup::unapplied_entries(Cursor::new(&file), [Ok(input.rest())]);
+    let _ = backup::EtcdMember::read(Cursor::new(&file), [Ok(input.rest())]);
     let imported = memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || import(&file));
     let Ok(Imported { mut machine, .. }) = imported else { return };
     let revision = machine.reader().view().revision();

@@ -46,6 +46,8 @@ enum RunError {
     #[error("cannot set up tracing: {0}")]
     Traces(String),
     #[error(transparent)]
+    Adoption(#[from] balsa::RestoreError),
+    #[error(transparent)]
     Discovery(#[from] discovery::Error),
     #[error(transparent)]
     Start(#[from] StartError),
@@ -76,8 +78,10 @@ pub fn run(settings: Settings) -> ExitCode {
 }
 
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
-    let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     raise_file_limit();
+    // No signal is handled yet, so one ends the process at once. The next start begins again.
+    adopt_etcd_data(&settings)?;
+    let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
     tokio::select! {
         found = discovery::find_initial_members(&mut settings) => found?,
         why = stop.requested() => {
@@ -137,6 +141,24 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         exit_code(&ended.unwrap_or(stopped))
     };
     Ok(stop_in_time(stopping, &mut stop).await)
+}
+
+/// Converts the data that etcd has left for this member, if there is any.
+fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::RestoreError> {
+    let mut builder = Node::builder()
+        .data_dir(&settings.data_dir)
+        .memory_limit(settings.memory_limit)
+        .disk_reserve(settings.disk_reserve);
+    if let Some(directory) = &settings.etcd_data_dir {
+        builder = builder.etcd_data_dir(directory);
+    }
+    if settings.cluster_state == ClusterState::Existing {
+        builder = builder.join_existing();
+    }
+    if settings.state_in_memory {
+        builder = builder.state_in_memory();
+    }
+    builder.adopt_etcd_data(settings.etcd_wal_dir.as_deref()).map(drop)
 }
 
 /// Warns about a development build. Logs the build, and whether the state is on disk or in memory.

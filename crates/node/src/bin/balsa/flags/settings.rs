@@ -36,6 +36,8 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The directory that etcd would use without `--data-dir`.
     pub etcd_data_dir: Option<PathBuf>,
+    /// Where etcd has kept its WAL, if not in its data directory.
+    pub etcd_wal_dir: Option<PathBuf>,
     /// The listen addresses for peers.
     pub listen_peer: Sockets,
     /// The listen addresses for clients.
@@ -193,6 +195,9 @@ impl Settings {
         Ok(Settings {
             data_dir: PathBuf::from(data_dir),
             etcd_data_dir,
+            etcd_wal_dir: Some(values.text("wal-dir"))
+                .filter(|dir| !dir.is_empty())
+                .map(PathBuf::from),
             listen_peer: peer_addresses(values)?,
             listen_client: addresses(values, "listen-client-urls")?,
             listen_http: addresses(values, "listen-client-http-urls")?,

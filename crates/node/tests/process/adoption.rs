@@ -1,0 +1,145 @@
+//! Tests that start Balsa on etcd's data directories.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::backups::{stop, succeed, use_dirs};
+use super::harness::{STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
+
+/// Short elections, since the tests restart often.
+const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
+    let flags = [QUICK[0], QUICK[1], "--backend-batch-interval=1h"];
+    let mut cluster = TestCluster::start_on(&etcd(), 1, &flags).await;
+    let (directory, id) = (cluster.directory().to_owned(), cluster.id(0).await);
+    let second = "timeout 60 balsa --data-dir n1 2>&1 || true";
+    assert!(succeed(&directory, second).contains("stop etcd first"));
+    client(&cluster, 0, "put a only-in-the-wal");
+    cluster.kill_node(0);
+    assert_rejected(&mut cluster, 0, "entries of etcd's log");
+    start(&mut cluster, &etcd()).await;
+    stop(&mut cluster);
+    let checksums = || succeed(&directory, "find n1/member -type f | sort | xargs cksum");
+    let original = checksums();
+
+    start(&mut cluster, &balsa()).await;
+    assert_eq!((cluster.id(0).await, get(&cluster, 0, "a")), (id, "only-in-the-wal".to_owned()));
+    // This is what a crash before the last step of the adoption leaves, with a damaged snapshot.
+    cluster.kill_node(0);
+    succeed(&directory, "mkdir n1/converting; find n1/snapshots -type f | xargs truncate -s 1");
+    cluster.start_all().await;
+    client(&cluster, 0, "put b balsa");
+    cluster.kill_node(0);
+    cluster.start_all().await;
+    assert_eq!([get(&cluster, 0, "a"), get(&cluster, 0, "b")], ["only-in-the-wal", "balsa"]);
+    stop(&mut cluster);
+    assert_eq!(checksums(), original);
+
+    succeed(&directory, "mv n1/log log");
+    assert_rejected(&mut cluster, 0, "it was adopted before");
+    succeed(&directory, "mv log n1/log");
+
+    // etcd runs again, and takes a write that Balsa lacks.
+    start(&mut cluster, &etcd()).await;
+    client(&cluster, 0, "put b etcd");
+    stop(&mut cluster);
+    assert_rejected(&mut cluster, 0, "each may have writes that the other lacks");
+    succeed(&directory, "mkdir other1; mv n1/member other1");
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "b"), "balsa");
+    stop(&mut cluster);
+    use_dirs(&mut cluster, &balsa(), "other");
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "b"), "etcd");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_are_adopted_after_a_restore_and_only_then() {
+    let mut cluster = TestCluster::start_on(&etcd(), 3, &QUICK).await;
+    let directory = cluster.directory().to_owned();
+    for (value, file) in [("old", "old.db"), ("saved", "db")] {
+        client(&cluster, 0, &format!("put a {value}"));
+        client(&cluster, 0, &format!("snapshot save {file}"));
+    }
+    let revision = cluster.revision(0).await;
+    stop(&mut cluster);
+    assert_rejected(&mut cluster, 1, "one of 3 members");
+    assert_eq!(fs::read_dir(directory.join("n2")).expect("list the directory").count(), 1);
+
+    // The third member gets another snapshot by mistake.
+    for (node, file) in ["db", "db", "old.db"].into_iter().enumerate() {
+        restore(&cluster, node, file);
+    }
+    use_dirs(&mut cluster, &balsa(), "n");
+    cluster.start().expect("start the members");
+    cluster.wait_for_log(2, &["handshake rejected", "cluster"]).await;
+    cluster.kill_node(2);
+    restore(&cluster, 2, "db");
+    cluster.start_all().await;
+    assert_eq!(cluster.revision(2).await, revision + 1000);
+    client(&cluster, 0, "put b new");
+    assert_eq!([get(&cluster, 2, "a"), get(&cluster, 2, "b")], ["saved", "new"]);
+}
+
+/// Runbooks for kubeadm restore without naming the member, and then start it with its usual flags.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_default_settings_is_adopted() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    let directory = cluster.directory().to_owned();
+    client(&cluster, 0, "put a saved");
+    client(&cluster, 0, "snapshot save db");
+    client(&cluster, 0, "put a later");
+    stop(&mut cluster);
+    succeed(&directory, "etcdutl snapshot restore db --wal-dir wal; mv default.etcd/member n1");
+    assert_rejected(&mut cluster, 0, "each may have writes that the other lacks");
+    succeed(&directory, "mkdir new1; mv n1/member new1");
+    use_dirs(&mut cluster, &balsa(), "new");
+    assert_rejected(&mut cluster, 0, "If etcd had a --wal-dir");
+    cluster.process(0).spec_mut().args.extend(["--wal-dir".into(), directory.join("wal").into()]);
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "a"), "saved");
+}
+
+fn etcd() -> PathBuf {
+    etcd_tools().join("etcd")
+}
+
+/// Starts this program on all members' directories.
+async fn start(cluster: &mut TestCluster, program: &Path) {
+    use_dirs(cluster, program, "n");
+    cluster.start_all().await;
+}
+
+fn assert_rejected(cluster: &mut TestCluster, node: usize, why: &str) {
+    let before = cluster.log(node).len();
+    let process = cluster.process(node);
+    process.spec_mut().program = balsa();
+    process.start().expect("start the process");
+    assert_eq!(process.wait(STEP_TIMEOUT).expect("the process exits").code(), Some(1));
+    let log = cluster.log(node).split_off(before);
+    assert!(log.contains(why), "{why:?} is not in {log}");
+}
+
+/// Replaces a member's directory, as etcd's disaster recovery does.
+fn restore(cluster: &TestCluster, node: usize, file: &str) {
+    let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.peer_url(node)));
+    let (name, url, members) =
+        (format!("n{}", node + 1), cluster.peer_url(node), members.join(","));
+    let script = format!(
+        "rm -r {name}; etcdutl snapshot restore {file} --name {name} --data-dir {name} \
+         --initial-advertise-peer-urls {url} --initial-cluster {members} \
+         --bump-revision 1000 --mark-compacted"
+    );
+    succeed(cluster.directory(), &script);
+}
+
+fn client(cluster: &TestCluster, node: usize, command: &str) -> String {
+    let endpoint = &cluster.endpoints()[node];
+    succeed(cluster.directory(), &format!("etcdctl --endpoints {endpoint} {command}"))
+}
+
+fn get(cluster: &TestCluster, node: usize, key: &str) -> String {
+    client(cluster, node, &format!("get {key} --print-value-only")).trim().to_owned()
+}
