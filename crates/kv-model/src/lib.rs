@@ -257,6 +257,15 @@ impl Model {
                 self.compact_revision = request.revision;
                 Response::Compact(CompactResponse { revision: self.revision })
             }
+            Operation::BumpRevision { to } if *to > kv_statemachine::limits::MAX_REVISION => {
+                return Err(KvError::FutureRevision);
+            }
+            Operation::BumpRevision { to } => {
+                if *to > self.revision {
+                    (self.revision, self.compact_revision) = (*to, *to);
+                }
+                Response::Compact(CompactResponse { revision: self.revision })
+            }
             Operation::SetMemberAttributes { .. } => Response::MemberAttributes,
             Operation::Alarm(request) => Response::Alarm(self.change_alarm(*request)?),
             Operation::GrantLease(request) => Response::GrantLease(self.grant(*request, at.index)?),
@@ -288,6 +297,7 @@ impl Model {
         match operation {
             Operation::SetMemberAttributes { .. }
             | Operation::Alarm(_)
+            | Operation::BumpRevision { .. }
             | Operation::Auth(_)
             | Operation::Login { .. }
             | Operation::RenewLease { .. }
@@ -361,7 +371,8 @@ impl Model {
 
     /// The revision after the changes of the operation so far.
     fn revision_so_far(&self) -> i64 {
-        self.changes.last().map_or(1, |last| last.revision)
+        // A bump raises the revision without a change.
+        self.changes.last().map_or(1, |last| last.revision).max(self.revision)
     }
 
     fn change(&mut self, key: Bytes, written: Option<KeyValue>) {
@@ -485,6 +496,7 @@ fn may_put(operation: &Operation) -> bool {
         Operation::Txn(txn) => is_in(txn),
         Operation::DeleteRange(_)
         | Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::RevokeLease { .. }

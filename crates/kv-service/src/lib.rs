@@ -6,7 +6,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `service` | start and stop |
+//! | `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the disk space monitor |
@@ -17,6 +17,7 @@
 //! to a member: clocks, threads, retries and limits.
 
 mod background;
+mod bump;
 mod calls;
 mod client;
 mod error;

@@ -11,6 +11,7 @@ use raft_storage::StateStore;
 use crate::background::corruption::CorruptionChecks;
 use crate::background::space::SpaceMonitor;
 use crate::background::{compact_automatically, publish};
+use crate::bump::PendingBump;
 use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
@@ -33,6 +34,8 @@ pub struct KvSettings {
     pub corruption_checks: CorruptionChecks,
     /// How much memory the process may use.
     pub memory_limit: MemoryLimit,
+    /// What a start that forces a new cluster adds to the revision; 0 for no bump.
+    pub revision_bump: u64,
 }
 
 /// A running key-value store with its background jobs. Dropping it ends it immediately, as in a
@@ -64,7 +67,9 @@ impl KvService {
             auth,
             corruption_checks,
             memory_limit,
+            revision_bump,
         } = settings;
+        let bump = PendingBump::prepare(&opened, revision_bump)?;
         let began = Instant::now();
         machine.set_clock(move || began.elapsed());
         machine.set_response_limit(memory_limit.response_bytes());
@@ -89,10 +94,19 @@ impl KvService {
         let records = Arc::new(PublishedMembers(reader.clone()));
         let started = opened.run(machine, records, member_names).await?;
         log_start(&started, &client_urls, revision, keys, memory_limit);
+        if let Some(bump) = &bump
+            && let Err(error) = bump.apply(&started.node.handle, &reader).await
+        {
+            return Err(abandon(started.node, error).await);
+        }
 
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
         let (client, lease_queue) = Client::new(&started.node, reader, store, settings);
         let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
+        if let Some(Err(error)) = bump.map(PendingBump::finish) {
+            drop(client);
+            return Err(abandon(node, error).await);
+        }
 
         client.start_tasks(&node, lease_queue);
         corruption_checks.run(&client);
@@ -138,6 +152,13 @@ impl KvService {
         drop(client);
         node.close().await;
     }
+}
+
+/// Shuts down a node that has failed to start. Its threads have the files open until they end.
+async fn abandon(node: RunningNode<Reply>, error: StartError) -> StartError {
+    node.end().await;
+    node.close().await;
+    error
 }
 
 fn log_start(

@@ -82,8 +82,9 @@ pub use types::error::{KvError, ReadError};
 pub use types::limits;
 pub use types::request::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, FIRST_FORMAT,
-    GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
-    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
+    FORMAT_WITH_BUMP, GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest,
+    MemberAttributes, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
+    TxnRequest,
 };
 pub use types::response::{
     CompactResponse, DeleteRangeResponse, GrantLeaseResponse, HashKv, KeyValue, Lease, PutResponse,

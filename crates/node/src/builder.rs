@@ -158,6 +158,14 @@ impl NodeBuilder {
         self
     }
 
+    /// When [`NodeBuilder::force_new_cluster`] takes effect, also adds this amount to the revision
+    /// and compacts all history, before any client is served. Use that if clients may have seen
+    /// later revisions than this member has. The default is 0, for no bump.
+    pub fn bump_revision(mut self, amount: u64) -> NodeBuilder {
+        self.kv.revision_bump = amount;
+        self
+    }
+
     /// The URLs at which clients reach this node, as advertised in the member list.
     pub fn client_urls<U: Into<String>>(
         mut self,

@@ -68,6 +68,7 @@ impl fmt::Display for Request {
             Request::Write(Operation::Compact(compact)) => {
                 write!(f, "compact at {}", compact.revision)
             }
+            Request::Write(Operation::BumpRevision { to }) => write!(f, "bump revision to {to}"),
             Request::Write(Operation::SetMemberAttributes { member, .. }) => {
                 write!(f, "attributes of {member}")
             }
@@ -448,6 +449,7 @@ pub fn tag_of(operation: &Operation) -> Option<Tag> {
             _ => None,
         }),
         Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::GrantLease(_)

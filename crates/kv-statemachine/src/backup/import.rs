@@ -22,13 +22,11 @@ use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta::{self, Applied};
 use crate::types::error::Failed;
+use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
 
 /// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
-
-/// No real store reaches this revision. The limit keeps later increments from overflowing.
-const MAX_REVISION: i64 = 1 << 61;
 
 /// How many bytes are buffered before they are committed to the store.
 const COMMIT_BYTES: usize = 4 << 20;

@@ -92,6 +92,7 @@ fn operation_message(operation: &Operation) -> wire::command::Operation {
         Operation::Compact(request) => {
             Wire::Compact(etcd::CompactionRequest { revision: request.revision, physical: false })
         }
+        Operation::BumpRevision { to } => Wire::BumpRevision(*to),
         Operation::SetMemberAttributes { member, attributes } => {
             Wire::SetMemberAttributes(wire::SetMemberAttributesRequest {
                 member: member.0,
@@ -221,6 +222,7 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
         Wire::DeleteRange(request) => Operation::DeleteRange(requests::delete_range(request)),
         Wire::Txn(request) => Operation::Txn(requests::logged_txn(request)?),
         Wire::Compact(request) => Operation::Compact(CompactRequest { revision: request.revision }),
+        Wire::BumpRevision(to) => Operation::BumpRevision { to },
         Wire::SetMemberAttributes(request) => Operation::SetMemberAttributes {
             member: NodeId(request.member),
             attributes: MemberAttributes { name: request.name, client_urls: request.client_urls },

@@ -7,7 +7,7 @@ use crate::exec::writer::Writer;
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, changes, mark_key};
 use crate::state::meta::RemovalProgress;
 use crate::types::error::KvError;
-use crate::types::limits::MAX_REMOVED_BYTES;
+use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
 
 /// Applies a compaction.
 ///
@@ -38,6 +38,27 @@ pub(crate) fn compact(
     }
     writer.compact_revision = revision;
     Ok(())
+}
+
+/// Raises the revision to `to` and compacts there, unless it is already as high. The revisions in
+/// between have no changes.
+///
+/// # Errors
+///
+/// [`KvError::FutureRevision`] above [`MAX_REVISION`].
+pub(crate) fn bump_revision(
+    writer: &mut Writer,
+    progress: &mut RemovalProgress,
+    to: i64,
+) -> Result<(), KvError> {
+    if to > MAX_REVISION {
+        return Err(KvError::FutureRevision);
+    }
+    if to <= writer.revision {
+        return Ok(());
+    }
+    writer.revision = to;
+    compact(writer, progress, to)
 }
 
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.

@@ -44,6 +44,7 @@ pub(crate) fn may_be_expensive(
             values > 1 || (values == 1 && returned_keys(operation).len() > 2)
         }
         Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::GrantLease(_)
@@ -111,6 +112,7 @@ pub(crate) fn measure(
             Cow::Owned(of_step(RequestOp::DeleteRange(deletion.clone())))
         }
         Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::GrantLease(_)

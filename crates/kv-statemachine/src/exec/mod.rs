@@ -19,7 +19,7 @@ use std::time::Duration;
 use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::StorageError;
 
-use crate::exec::compaction::compact;
+use crate::exec::compaction::{bump_revision, compact};
 use crate::exec::txn::ResponseReads;
 use crate::exec::writer::Writer;
 use crate::state::meta::{self, Applied};
@@ -89,6 +89,10 @@ impl Executor<'_> {
             }
             Operation::Compact(request) => {
                 compact(writer, &mut applied.progress, request.revision)?;
+                Ok(Response::Compact(CompactResponse { revision: writer.revision }))
+            }
+            Operation::BumpRevision { to } => {
+                bump_revision(writer, &mut applied.progress, to)?;
                 Ok(Response::Compact(CompactResponse { revision: writer.revision }))
             }
             Operation::SetMemberAttributes { member, attributes } => {

@@ -124,6 +124,7 @@ impl KvView {
             }) => self.lease(*lease).ok().flatten().map_or(0, |lease| lease.bytes),
             Operation::Put(_)
             | Operation::Compact(_)
+            | Operation::BumpRevision { .. }
             | Operation::SetMemberAttributes { .. }
             | Operation::Alarm(_)
             | Operation::GrantLease(_)

@@ -66,6 +66,8 @@ impl Alarms {
             }) => Ok(()),
             // An operator must log in to clear the alarm.
             Operation::Auth(_) | Operation::Login { .. } => Ok(()),
+            // The node serves nobody until this is applied, so nobody could clear the alarm.
+            Operation::BumpRevision { .. } => Ok(()),
             _ if self.is_raised(AlarmKind::CORRUPT) => Err(KvError::Corrupt),
             _ if self.is_raised(AlarmKind::NO_SPACE) && cost_bytes(operation) > 0 => {
                 Err(KvError::NoSpace)
@@ -116,6 +118,7 @@ pub fn cost_bytes(operation: &Operation) -> u64 {
         Operation::GrantLease(_) => LEASE_BYTES,
         Operation::DeleteRange(_)
         | Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::RevokeLease { .. }

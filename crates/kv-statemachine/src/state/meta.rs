@@ -24,10 +24,10 @@ use crate::state::alarms::Alarms;
 use crate::state::auth;
 use crate::state::leases::LeaseTotals;
 use crate::types::alarm::{Alarm, AlarmKind, AlarmSource};
-use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_AUTH, MemberAttributes};
+use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_BUMP, MemberAttributes};
 
 /// The newest format version of a state that this release reads.
-const LAST_FORMAT: u32 = FORMAT_WITH_AUTH;
+const LAST_FORMAT: u32 = FORMAT_WITH_BUMP;
 
 const FORMAT_KEY: &[u8] = b"version";
 /// The name of that row in stores that kept large values with their keys.

@@ -82,3 +82,7 @@ pub(crate) const UNMEASURED_BYTES: u64 = 16 << 20;
 /// A longer value is stored apart from its key, in bytes. Up to this size, copying a value when its
 /// version ends is cheaper than a separate row, and reading it takes no second lookup.
 pub const MAX_INLINE_BYTES: usize = 256;
+
+/// The highest revision that a restore or a bump may produce. No real store reaches it. The limit
+/// keeps later increments from overflowing.
+pub const MAX_REVISION: i64 = 1 << 61;

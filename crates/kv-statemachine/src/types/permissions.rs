@@ -96,6 +96,7 @@ pub fn needs(operation: &Operation) -> Vec<Need> {
         }
         Operation::GrantLease(_) | Operation::Login { .. } => Vec::new(),
         Operation::Compact(_)
+        | Operation::BumpRevision { .. }
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::LeaseTime(_)

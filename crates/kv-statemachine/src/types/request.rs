@@ -14,6 +14,9 @@ pub const FIRST_FORMAT: u32 = 3;
 /// The format version that added users and roles. An older release would let everyone in.
 pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
 
+/// The format version that added [`Operation::BumpRevision`].
+pub const FORMAT_WITH_BUMP: u32 = 7;
+
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
@@ -25,6 +28,13 @@ pub enum Operation {
     Txn(TxnRequest),
     /// Remove history.
     Compact(CompactRequest),
+    /// Raise the revision and compact all history, so that clients drop what they have cached. Has
+    /// no effect if the revision is already as high, so it may be repeated. Never the result of a
+    /// client request.
+    BumpRevision {
+        /// The new revision.
+        to: i64,
+    },
     /// Set a member's attributes. Does not increment the revision.
     SetMemberAttributes {
         /// The member. It must be in the cluster when the entry is applied.
@@ -85,6 +95,7 @@ impl Operation {
             | Operation::RenewLease { .. }
             | Operation::LeaseTime(_) => FIRST_FORMAT,
             Operation::Auth(_) | Operation::Login { .. } => FORMAT_WITH_AUTH,
+            Operation::BumpRevision { .. } => FORMAT_WITH_BUMP,
         }
     }
 }

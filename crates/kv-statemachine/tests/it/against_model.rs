@@ -41,7 +41,11 @@ fn run_sequence(seed: u64, steps: u64) {
     for step in 0..steps {
         node.machine.set_removal_pace(pace);
         let at = format!("seed {seed} step {step}");
-        let operation = random::operation(&mut rng, model.revision());
+        let operation = match rng.below(300) {
+            0 => Operation::BumpRevision { to: model.revision() - 2 + rng.below(10) as i64 },
+            1 => Operation::BumpRevision { to: i64::MAX },
+            _ => random::operation(&mut rng, model.revision()),
+        };
         let operation = correct_lease_index(operation, &node.view(), &mut rng);
         let is_compaction = matches!(operation, Operation::Compact(_));
         if is_compaction && !compacts && !rng.one_in(30) {

@@ -24,6 +24,7 @@ fn entry(format: u8, payload: Bytes) -> Entry {
 fn commands_round_trip() {
     let mut commands = vec![
         Operation::Compact(CompactRequest { revision: -3 }),
+        Operation::BumpRevision { to: 0 },
         Operation::SetMemberAttributes {
             member: NodeId(u64::MAX),
             attributes: MemberAttributes {
@@ -128,6 +129,7 @@ fn golden_bytes() {
     let put = Operation::Put(PutRequest { prev_kv: true, ..PutRequest::of("k", "v") });
     let hex: String = encode(&put).iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "12080a016b1201762001");
+    assert_eq!(encode(&Operation::BumpRevision { to: 7 }), &b"\x80\x01\x07"[..]);
 }
 
 /// Like [`golden_bytes`], for leases.

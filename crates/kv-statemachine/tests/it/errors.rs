@@ -204,8 +204,8 @@ fn entries_of_a_newer_version_stop_the_node() {
 
 #[test]
 fn a_state_in_another_format_is_rejected() {
-    // This version writes format 3, or 4 if there are users.
-    for format in [2u32, 5] {
+    // This version writes format 3, 4 if there are users, or 7 after a revision bump.
+    for format in [2u32, 8] {
         let node = Node::new();
         let other = Bytes::copy_from_slice(&format.to_be_bytes());
         let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"version"), other);

@@ -39,6 +39,7 @@ mod members;
 mod monitor;
 mod monitoring;
 mod partitions;
+mod revision_bump;
 mod traces;
 mod versions;
 mod watches;

@@ -25,6 +25,20 @@ use crate::settings::Settings;
 /// The marker file.
 const MARKER: &str = "new-cluster-forced";
 
+impl Settings {
+    /// Whether [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) is set, and has
+    /// not taken effect at an earlier start.
+    ///
+    /// # Errors
+    ///
+    /// If the data directory cannot be read.
+    pub fn will_force_new_cluster(&self) -> Result<bool, StorageError> {
+        let done = self.data_dir.join(MARKER);
+        Ok(self.forces_new_cluster
+            && !done.try_exists().map_err(|error| failed("look for", &done, error))?)
+    }
+}
+
 /// Returns whether this start must force a new cluster, and logs which members will be removed.
 /// Without the setting, deletes the marker file. `found` is the node's last log position, with the
 /// membership at that position.
@@ -43,7 +57,7 @@ pub async fn begin(
         remove(&done).map_err(|error| failed("remove", &done, error))?;
         return Ok(false);
     }
-    if done.try_exists().map_err(|error| failed("look for", &done, error))? {
+    if !settings.will_force_new_cluster()? {
         tracing::warn!(
             "a new cluster was already forced at an earlier start: remove {setting}. If quorum \
              was lost again, start once without it and then with it"

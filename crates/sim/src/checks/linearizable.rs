@@ -192,6 +192,7 @@ fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
         (Write::Txn(txn), _) => steps(txn, None),
         (
             Write::Compact(_)
+            | Write::BumpRevision { .. }
             | Write::SetMemberAttributes { .. }
             | Write::Alarm(_)
             | Write::GrantLease(_)

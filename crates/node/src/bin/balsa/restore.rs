@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use balsa::{Node, RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
-use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args};
+use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args, revision_bump};
 
 /// Flags shared with a node have the same defaults.
 pub const FLAGS: &[Flag] = &[
@@ -69,10 +69,7 @@ impl RestoreSettings {
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
         };
-        let revision_bump = values.number_up_to("bump-revision", 1 << 60)?;
-        if (revision_bump > 0) != values.switch("mark-compacted")? {
-            return usage("--bump-revision and --mark-compacted need each other");
-        }
+        let revision_bump = revision_bump(&values)?;
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),

@@ -257,7 +257,7 @@ async fn start(
         builder = builder.join_existing();
     }
     if settings.force_new_cluster {
-        builder = builder.force_new_cluster();
+        builder = builder.force_new_cluster().bump_revision(settings.revision_bump);
     }
     if let Some(entries) = settings.snapshot_count {
         builder = builder.snapshot_entries(entries);

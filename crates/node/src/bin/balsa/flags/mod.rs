@@ -22,7 +22,9 @@ use std::path::Path;
 pub use args::{FlagError, parse_args};
 pub use dev::DevSettings;
 pub use discovery::Discovery;
-pub use settings::{ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members};
+pub use settings::{
+    ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members, revision_bump,
+};
 pub use values::Values;
 
 /// What the binary should do.
@@ -60,6 +62,9 @@ pub fn read(
     }
     values.check(&mut warnings)?;
     let settings = Settings::new(&values)?;
+    if settings.revision_bump > 0 && !settings.force_new_cluster {
+        warnings.push("--bump-revision has no effect without --force-new-cluster".to_owned());
+    }
     Ok(Task::Serve(Box::new(settings), warnings))
 }
 
@@ -108,6 +113,14 @@ mod tests {
         let (settings, warnings) = served("--name l", &environment);
         assert_eq!((settings.name.as_str(), settings.txn_ops), ("l", 7));
         assert_eq!(warnings, Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_bump_needs_a_forced_start_and_a_compaction() {
+        let (_, warnings) = served("--bump-revision 5 --mark-compacted", &[]);
+        assert_eq!(warnings, ["--bump-revision has no effect without --force-new-cluster"]);
+        let alone = task("--force-new-cluster --bump-revision 5", &[]);
+        assert!(alone.is_err_and(|error| error.to_string().contains("need each other")));
     }
 
     #[test]

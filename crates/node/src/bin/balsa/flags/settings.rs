@@ -134,6 +134,8 @@ pub struct Settings {
     pub log_outputs: Vec<String>,
     /// Whether to form a new single-member cluster, after quorum is lost.
     pub force_new_cluster: bool,
+    /// What a forced new cluster adds to the revision.
+    pub revision_bump: u64,
     /// The newest format version that the cluster may use.
     pub max_format_version: u32,
     /// Whether the state is kept in memory.
@@ -268,6 +270,7 @@ impl Settings {
             )?,
             log_outputs: values.text("log-outputs").split(',').map(str::to_owned).collect(),
             force_new_cluster: values.switch("force-new-cluster")?,
+            revision_bump: revision_bump(values)?,
             max_format_version: max_format_version(values)?,
             state_in_memory: values.switch("state-in-memory")?,
             stop_with_stdin: values.switch("stop-with-stdin")?,
@@ -321,6 +324,16 @@ fn collector(values: &Values, name: &'static str) -> Result<Collector, FlagError
         service: values.text("distributed-tracing-service-name").to_owned(),
         instance: instance.to_owned(),
     })
+}
+
+/// The amount of `--bump-revision`, for a restore or a forced new cluster.
+pub fn revision_bump(values: &Values) -> Result<u64, FlagError> {
+    let amount = values.number_up_to("bump-revision", 1 << 60)?;
+    if (amount > 0) != values.switch("mark-compacted")? {
+        let text = "--bump-revision and --mark-compacted need each other";
+        return Err(FlagError::Usage(text.to_owned()));
+    }
+    Ok(amount)
 }
 
 /// A limit below the previous version is raised to that version. It may be left over from an

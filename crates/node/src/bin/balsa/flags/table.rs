@@ -402,6 +402,13 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "form a new single-member cluster, after quorum is permanently lost",
     ),
+    implemented(
+        "bump-revision",
+        Number,
+        "0",
+        "with --force-new-cluster: amount to add to the revision",
+    ),
+    implemented("mark-compacted", Bool, "false", "compact all history; requires --bump-revision"),
     flag("unsafe-no-fsync", Bool, "false", NoEffect),
     // Flags that etcd accepts and ignores.
     flag("force", Text, "", NoEffect),

@@ -1,0 +1,117 @@
+//! Bumps the revision when a new cluster is forced.
+//!
+//! The lost members may have shown clients revisions that this member never had. A client with a
+//! cache, such as Kubernetes, would resume its watch there and miss changes. After a bump its
+//! revision is compacted, so it lists everything again.
+//!
+//! The bump is a command in the log, so members that are added later apply it too. It is a separate
+//! step from the removal of the other members, and a file in the data directory ties them together:
+//!
+//! ```text
+//!   1. write "by AMOUNT"       before anything is changed
+//!   2. remove the others       the replica starts
+//!   3. write "to REVISION"     once the whole log is applied
+//!   4. apply the command       which has no effect a second time
+//!   5. delete the file         once the forced start is recorded, and before clients are served
+//! ```
+//!
+//! After a crash, the next start continues from what the file says, with or without the settings.
+//! If the other members are still there, step 2 has not happened, and the file is deleted.
+
+use std::path::{Path, PathBuf};
+
+use kv_statemachine::auth::Caller;
+use kv_statemachine::limits::MAX_REVISION;
+use kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
+use raft_replica::directory::{read_note, remove_note, write_note};
+use raft_replica::{NodeHandle, Opened, StartError};
+
+use crate::error::Error;
+
+/// The file that exists while a bump is unfinished.
+const FILE: &str = "revision-bump";
+
+/// A bump that has been asked for and may not have been applied.
+pub struct PendingBump {
+    data_dir: PathBuf,
+    step: Step,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    By(u64),
+    To(i64),
+}
+
+impl PendingBump {
+    /// Records a bump by `amount` if this start forces a new cluster, or finds an unfinished one.
+    pub fn prepare(opened: &Opened, amount: u64) -> Result<Option<PendingBump>, StartError> {
+        let (settings, data_dir) = (&opened.settings, opened.settings.data_dir.clone());
+        let step = match read_step(&data_dir)? {
+            None | Some(Step::By(_)) if amount > 0 && settings.will_force_new_cluster()? => {
+                if settings.peer_options.format_version < FORMAT_WITH_BUMP {
+                    let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
+                    return Err(failed(why));
+                }
+                write_note(&data_dir, FILE, &format!("by {amount}\n"))?;
+                Some(Step::By(amount))
+            }
+            found => found,
+        };
+        Ok(step.map(|step| PendingBump { data_dir, step }))
+    }
+
+    /// Applies the bump, if the node is the only member.
+    pub async fn apply(
+        &self,
+        node: &NodeHandle<Reply>,
+        state: &KvReader,
+    ) -> Result<(), StartError> {
+        if !node.replica.status().membership.members.keys().eq([&node.member]) {
+            return Ok(());
+        }
+        // A single member always becomes ready, but replaying its log may outlast a request.
+        while let Err(error) = node.read_index().await {
+            if node.replica.has_ended() {
+                return Err(failed(error.into()));
+            }
+            node.wait_for_leader_change().await;
+        }
+        let from = state.view().revision();
+        let to = match self.step {
+            Step::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
+            Step::To(revision) => revision,
+        };
+        write_note(&self.data_dir, FILE, &format!("to {to}\n"))?;
+        let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
+        let reply = node.write(codec::FORMAT, command, None).await;
+        let outcome = reply.map_err(|error| failed(error.into()))?.outcome;
+        outcome.map_err(|error| failed(error.into()))?;
+        if from < to {
+            tracing::warn!(from, to, "the revision was bumped, and all history is compacted");
+        }
+        Ok(())
+    }
+
+    /// Deletes the file. The forced start must be recorded by now, or the next start would repeat
+    /// it with another bump.
+    pub fn finish(self) -> Result<(), StartError> {
+        Ok(remove_note(&self.data_dir, FILE)?)
+    }
+}
+
+fn read_step(data_dir: &Path) -> Result<Option<Step>, StartError> {
+    let Some(text) = read_note(data_dir, FILE)? else { return Ok(None) };
+    let step = match text.trim_end().split_once(' ') {
+        Some(("by", amount)) => amount.parse().ok().map(Step::By),
+        Some(("to", revision)) => revision.parse().ok().map(Step::To),
+        _ => None,
+    };
+    let file = data_dir.join(FILE);
+    let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
+    step.map(Some).ok_or_else(|| StartError::NotForced(why()))
+}
+
+fn failed(error: Error) -> StartError {
+    StartError::NotForced(format!("cannot bump the revision: {error}"))
+}
