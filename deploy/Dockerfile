@@ -1,5 +1,6 @@
 # An image with balsa, kvctl and their shared libraries, and no shell.
 # Built by `deploy/package image DIRECTORY`; the context is a directory with the two binaries.
+# The target `etcd` is a variant that takes the place of etcd's image.
 
 # The libraries come from this image. They must not be older than those of the build machine.
 ARG BASE=debian:trixie-slim
@@ -13,6 +14,21 @@ RUN cd /image && usr/bin/balsa --version && usr/bin/kvctl version \
     && echo 'balsa:x:65532:65532::/var/lib/balsa:' >etc/passwd \
     && echo 'balsa:x:65532:' >etc/group \
     && chown 65532:65532 var/lib/balsa
+
+# Hard links instead of symbolic ones, because some installers copy the programs out of the image.
+FROM files AS etcd-files
+RUN cd /image && mkdir -p usr/local/bin && ln usr/bin/balsa usr/local/bin/etcd \
+    && ln usr/bin/balsa usr/local/bin/etcdutl && ln usr/bin/kvctl usr/local/bin/etcdctl \
+    && install -d -m 1777 tmp var/etcd var/lib/etcd
+
+# Like etcd's image, this one has no entry point, user, volume or settings. Manifests bring their own.
+FROM scratch AS etcd
+LABEL org.opencontainers.image.source=https://github.com/balsa-kv/balsa \
+      org.opencontainers.image.licenses="MIT OR Apache-2.0"
+COPY --from=etcd-files /image /
+WORKDIR /var/lib/etcd
+EXPOSE 2379 2380
+CMD ["/usr/local/bin/etcd"]
 
 FROM scratch
 LABEL org.opencontainers.image.source=https://github.com/balsa-kv/balsa \

@@ -43,15 +43,19 @@ jobs:
         run: |
           mkdir -p target/dist
           docker run --rm --volume "$PWD:/balsa" --workdir /balsa rust:1-bookworm sh -ec \
-              'cargo fetch --locked; make dist; deploy/package deb target/dist; deploy/package tar target/dist'
+              'cargo fetch --locked; make dist; for kind in deb etcd-deb tar; do deploy/package $kind target/dist; done'
       - name: Build the image, and write a key to three members
         run: |
           deploy/package image target/dist
           docker compose --file deploy/compose.yaml up --wait --wait-timeout 120 n1 n2 n3
           docker compose --file deploy/compose.yaml exec -T n1 kvctl put colour green
-          docker save --output image.tar "$IMAGE:${GITHUB_REF_NAME#v}"
+      - name: Build the image with etcd's names, and save both
+        run: |
+          deploy/package etcd-image target/dist
+          docker run --rm --user 1234 "$IMAGE:${GITHUB_REF_NAME#v}-etcd" etcd --version
+          docker save --output image.tar "$IMAGE:${GITHUB_REF_NAME#v}"{,-etcd}
       - uses: actions/upload-artifact@v4
-        with: {name: "files-${{ matrix.architecture }}", path: target/dist/balsa_*}
+        with: {name: "files-${{ matrix.architecture }}", path: "target/dist/balsa*_*"}
       - uses: actions/upload-artifact@v4
         with: {name: "image-${{ matrix.architecture }}", path: image.tar}
 
@@ -69,22 +73,26 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/download-artifact@v5
         with: {path: artifacts}
-      - name: Publish one image for both architectures, and the chart
+      - name: Publish each image for both architectures, and the chart
         run: |
           version=${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           for architecture in amd64 arm64; do
               docker load --input "artifacts/image-$architecture/image.tar"
-              docker tag "$IMAGE:$version" "$IMAGE:$version-$architecture"
-              docker push "$IMAGE:$version-$architecture"
+              for tag in "$IMAGE:$version"{,-etcd}; do
+                  docker tag "$tag" "$tag-$architecture"
+                  docker push "$tag-$architecture"
+              done
           done
-          docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version"-{amd64,arm64}
+          for tag in "$IMAGE:$version"{,-etcd}; do
+              docker buildx imagetools create --tag "$tag" "$tag"-{amd64,arm64}
+          done
           helm package deploy/chart
           helm push "balsa-$version.tgz" oci://ghcr.io/balsa-kv/charts
       - name: Publish the binaries and the packages
         run: |
           mkdir files && mv artifacts/files-*/* files && cd files
-          sha256sum balsa_* >SHA256SUMS
+          sha256sum balsa*_* >SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See CHANGELOG.md." ./*
 
   # Last, because publishing a crate cannot be undone.

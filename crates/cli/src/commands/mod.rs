@@ -95,8 +95,13 @@ const API_VERSION: &str = "3.7";
 /// # Errors
 /// Standard output cannot be written.
 fn run_version() -> Result<(), Failure> {
-    let version = env!("CARGO_PKG_VERSION");
-    terminal::print(format!("kvctl version: {version}\nAPI version: {API_VERSION}\n").as_bytes())
+    // Scripts that run this program under etcdctl's name compare its version with etcd's.
+    let program = std::env::args_os().next().unwrap_or_default();
+    let (name, version) = match std::path::Path::new(&program).ends_with("etcdctl") {
+        true => ("etcdctl", format!("{API_VERSION}.0")),
+        false => ("kvctl", env!("CARGO_PKG_VERSION").to_owned()),
+    };
+    terminal::print(format!("{name} version: {version}\nAPI version: {API_VERSION}\n").as_bytes())
 }
 
 /// The shells by name.

@@ -129,6 +129,16 @@ impl<R: Read + Seek> Reader<R> {
         Ok(Reader { buckets, ..reader })
     }
 
+    /// The size of the database.
+    pub fn bytes(&self) -> u64 {
+        self.meta.bytes()
+    }
+
+    /// The names of the buckets, in order.
+    pub fn bucket_names(&self) -> Vec<String> {
+        self.buckets.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect()
+    }
+
     pub fn has_bucket(&self, name: &str) -> bool {
         self.buckets.iter().any(|(found, _)| found == name)
     }

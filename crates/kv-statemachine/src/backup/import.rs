@@ -89,7 +89,7 @@ pub fn import(
     Ok(Imported { machine, keys_of_missing_leases })
 }
 
-fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+pub(super) fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
     if !file.has_bucket(KEYS) || !file.has_bucket(META) {
         return Err(invalid("not an etcd database"));
     }
@@ -238,7 +238,7 @@ impl Import<'_> {
     }
 }
 
-fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
+pub(super) fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
     let key = key[..key.len().min(64)].escape_ascii();
     invalid(format!("cannot decode row {key} in bucket {bucket}"))
 }

@@ -28,6 +28,7 @@
 mod bolt;
 mod export;
 mod import;
+mod status;
 mod wal;
 
 use std::io;
@@ -36,6 +37,7 @@ use raft_storage::StorageError;
 
 pub use export::Export;
 pub use import::{Imported, import};
+pub use status::BackupStatus;
 pub use wal::EtcdMember;
 
 /// The etcd version whose storage layout backups use.

@@ -102,6 +102,44 @@ async fn a_restore_with_default_settings_is_adopted() {
     assert_eq!(get(&cluster, 0, "a"), "saved");
 }
 
+/// The image and the package have Balsa's programs under etcd's names.
+#[tokio::test(flavor = "multi_thread")]
+async fn under_the_name_etcdutl_balsa_describes_and_restores_a_snapshot() {
+    let mut cluster = TestCluster::start_on(&etcd(), 1, &QUICK).await;
+    let directory = cluster.directory().to_owned();
+    for command in ["put a 1", "put a 2", "put b 3", "put c 4", "del b", "snapshot save db"] {
+        client(&cluster, 0, command);
+    }
+    stop(&mut cluster);
+    let run = |script: &str| succeed(&directory, script);
+    run("ln -s $(command -v balsa) etcdutl; ln -s $(command -v kvctl) etcdctl");
+    for format in ["", "-w json", "--write-out=table", "--write-out fields"] {
+        let status = |program| run(&format!("{program} {format} snapshot status db"));
+        assert_eq!(status("./etcdutl"), status("etcdutl"));
+    }
+    for program in ["etcdutl", "etcdctl"] {
+        let expected = format!("{program} version: 3.7.0\nAPI version: 3.7\n");
+        assert_eq!(run(&format!("./{program} version")), expected);
+    }
+    run("head -c 9000 db >short; ./etcdutl snapshot status short && exit 1; true");
+    assert!(run("./etcdutl defrag --data-dir n1 2>&1 && exit 1; true").contains("etcdctl defrag"));
+
+    // Without --data-dir, the node finds the directory that the restore has created.
+    run("./etcdutl --name n1 snapshot restore db; test -d n1.etcd");
+    let script =
+        format!("cd {}; exec {} \"$@\" --data-dir=", directory.display(), balsa().display());
+    let spec = cluster.process(0).spec_mut();
+    spec.program = "sh".into();
+    spec.args.splice(..0, ["-c", &script, "sh"].map(Into::into));
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "a"), "2");
+    stop(&mut cluster);
+    run("balsa restore db --name n1");
+    cluster.process(0).start().expect("start the process");
+    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("the process exits").code(), Some(1));
+    assert!(cluster.log(0).contains("both n1.balsa and n1.etcd"));
+}
+
 fn etcd() -> PathBuf {
     etcd_tools().join("etcd")
 }

@@ -5,10 +5,13 @@
 //! balsa restore FILE       creates a data directory from a snapshot
 //! balsa dev --nodes 3      runs a local cluster for experiments
 //! ```
+//!
+//! Under the name `etcdutl`, the binary has [other commands](etcdutl).
 
 mod demo;
 mod dev;
 mod discovery;
+mod etcdutl;
 mod flags;
 mod help;
 mod ignored;
@@ -16,6 +19,7 @@ mod log;
 mod restore;
 mod serve;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use flags::{DevSettings, FlagError, Task};
@@ -38,6 +42,9 @@ const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let mut line = std::env::args().skip(1).peekable();
+    if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdutl")) {
+        return run_etcdutl(line);
+    }
     if line.next_if(|word| word == "dev").is_some() {
         return run_dev(line);
     }
@@ -82,14 +89,30 @@ fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
 
 fn restore(line: impl Iterator<Item = String>) -> ExitCode {
     match RestoreSettings::read(line) {
-        Ok(Some(settings)) => match settings.run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => reject(&error.to_string(), EXIT_FAILURE),
-        },
+        Ok(Some(settings)) => run_restore(settings),
         Ok(None) => {
             print!("{}", help::restore_usage());
             ExitCode::SUCCESS
         }
+        Err(error) => reject_flags(&error),
+    }
+}
+
+fn run_restore(settings: RestoreSettings) -> ExitCode {
+    match settings.run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => reject(&error.to_string(), EXIT_FAILURE),
+    }
+}
+
+fn run_etcdutl(line: impl Iterator<Item = String>) -> ExitCode {
+    match etcdutl::read(line) {
+        Ok(etcdutl::Command::Restore(settings)) => run_restore(*settings),
+        Ok(etcdutl::Command::Print(text)) => {
+            print!("{text}");
+            ExitCode::SUCCESS
+        }
+        Err(FlagError::Usage(why)) => reject(&format!("{why}\n{}", etcdutl::USAGE), EXIT_USAGE),
         Err(error) => reject_flags(&error),
     }
 }

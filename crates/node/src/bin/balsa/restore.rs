@@ -57,8 +57,13 @@ impl RestoreSettings {
             return Ok(None);
         }
         let values = Values::of(FLAGS, line.flags.into_iter().collect());
+        RestoreSettings::new(&values, &line.words).map(Some)
+    }
+
+    /// Validates the flags, and the arguments that are not flags.
+    pub fn new(values: &Values, words: &[String]) -> Result<Self, FlagError> {
         let usage = |text: &str| Err(FlagError::Usage(text.to_owned()));
-        let source = match (&line.words[..], values.text("from-data-dir")) {
+        let source = match (words, values.text("from-data-dir")) {
             ([file], "") if values.switch("skip-hash-check")? => {
                 RestoreSource::UncheckedFile(file.into())
             }
@@ -69,7 +74,7 @@ impl RestoreSettings {
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
         };
-        let revision_bump = revision_bump(&values)?;
+        let revision_bump = revision_bump(values)?;
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),
@@ -77,7 +82,7 @@ impl RestoreSettings {
         };
         let urls = "initial-advertise-peer-urls";
         let advertised = values.urls(urls)?;
-        let initial_members = initial_members(&values, &name, &advertised)?;
+        let initial_members = initial_members(values, &name, &advertised)?;
         // With a wrong name, two members would get the same id.
         let advertised = InitialMember::new(name.clone(), &advertised).peer_urls;
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
@@ -88,7 +93,7 @@ impl RestoreSettings {
             return Err(FlagError::invalid(urls, values.text(urls), why));
         }
         let token = values.text("initial-cluster-token").to_owned();
-        Ok(Some(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members }))
+        Ok(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members })
     }
 
     /// Restores, and prints the result.

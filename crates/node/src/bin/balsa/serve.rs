@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
-use balsa::replica::Ending;
+use balsa::replica::{Ending, directory};
 use balsa::{
     Client, ClientLimits, Encryption, Error, ListenAddress, Node, StartError, Tls, TlsError,
 };
@@ -45,6 +46,8 @@ enum RunError {
     Signals(io::Error),
     #[error("cannot set up tracing: {0}")]
     Traces(String),
+    #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
+    TwoDataDirs(String, String),
     #[error(transparent)]
     Adoption(#[from] balsa::RestoreError),
     #[error(transparent)]
@@ -79,6 +82,7 @@ pub fn run(settings: Settings) -> ExitCode {
 
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     raise_file_limit();
+    choose_data_dir(&mut settings)?;
     // No signal is handled yet, so one ends the process at once. The next start begins again.
     adopt_etcd_data(&settings)?;
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
@@ -141,6 +145,22 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         exit_code(&ended.unwrap_or(stopped))
     };
     Ok(stop_in_time(stopping, &mut stop).await)
+}
+
+/// Without `--data-dir`, uses etcd's default directory if it holds Balsa's data, as it does after a
+/// restore under the name `etcdutl`.
+fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
+    let has_data = |path: &Path| Ok::<_, StartError>(directory::identify(path)?.is_some());
+    let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
+    if !has_data(other)? {
+        return Ok(());
+    }
+    if has_data(&settings.data_dir)? {
+        let [one, other] = [&settings.data_dir, other].map(|path| path.display().to_string());
+        return Err(RunError::TwoDataDirs(one, other));
+    }
+    settings.data_dir = other.clone();
+    Ok(())
 }
 
 /// Converts the data that etcd has left for this member, if there is any.

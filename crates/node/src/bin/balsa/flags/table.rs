@@ -1,7 +1,7 @@
 //! All flags: those of etcd 3.7, and a few of Balsa's own.
 
 /// A flag of the command line, the environment and the configuration file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Flag {
     /// Its name, without dashes.
     pub name: &'static str,

@@ -1,0 +1,124 @@
+//! What this binary does under the name `etcdutl`: the commands that backup scripts and runbooks
+//! use, with etcdutl's flags and output.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::LazyLock;
+
+use balsa::api::API_VERSION;
+use kv_statemachine::backup::BackupStatus;
+
+use crate::flags::table::{Flag, Kind, Role, flag};
+use crate::flags::{FlagError, Values, parse_args};
+use crate::restore::{self, RestoreSettings};
+
+pub const USAGE: &str = "\
+Usage:
+
+  etcdutl snapshot restore FILE [flags]  Create a data directory; see `etcd restore --help`.
+  etcdutl snapshot status FILE           Describe a snapshot; -w simple, json, table or fields.
+  etcdutl version                        Print the version.
+
+This is Balsa under etcdutl's name. The data directories that it creates are not for etcd.
+";
+
+/// The flags of all commands. As in etcdutl, they may come before the command.
+static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
+    let own = [("write-out", "simple"), ("w", ""), ("timeout", "")];
+    let own = own.map(|(name, default)| flag(name, Kind::Text, default, Role::NoEffect));
+    restore::FLAGS.iter().cloned().chain(own).collect()
+});
+
+/// What to do.
+pub enum Command {
+    Print(String),
+    Restore(Box<RestoreSettings>),
+}
+
+/// Parses the command line, and runs the command unless it is a restore.
+pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
+    let line = parse_args(line, &FLAGS, 3)?;
+    let mut given: BTreeMap<_, _> = line.flags.into_iter().collect();
+    if let Some(format) = given.remove("w") {
+        given.insert("write-out", format);
+    }
+    if given.get("data-dir").is_none_or(String::is_empty) {
+        let name = given.get("name").map_or("default", String::as_str);
+        given.insert("data-dir", format!("{name}.etcd"));
+    }
+    let values = Values::of(&FLAGS, given);
+    let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
+    let text = match words[..] {
+        _ if line.help => USAGE.to_owned(),
+        [] | ["help", ..] => USAGE.to_owned(),
+        ["version"] => {
+            let (level, _) = API_VERSION.rsplit_once('.').expect("the version has three parts");
+            format!("etcdutl version: {API_VERSION}\nAPI version: {level}\n")
+        }
+        ["snapshot", "restore", _] => {
+            return Ok(Command::Restore(Box::new(RestoreSettings::new(
+                &values,
+                &line.words[2..],
+            )?)));
+        }
+        ["snapshot", "status", file] => status(file, &values)?,
+        [command @ ("defrag" | "hashkv" | "migrate"), ..] => {
+            return Err(FlagError::Invalid(format!(
+                "`etcdutl {command}` works on etcd's own files, and only etcd's etcdutl has it. A \
+                 running member serves `etcdctl defrag` and `etcdctl endpoint hashkv`"
+            )));
+        }
+        _ => return Err(FlagError::Invalid(format!("invalid command {words:?}\n{USAGE}"))),
+    };
+    Ok(Command::Print(text))
+}
+
+fn status(file: &str, values: &Values) -> Result<String, FlagError> {
+    let status = File::open(file).map_err(Into::into).and_then(BackupStatus::read);
+    let BackupStatus { hash, revision, keys, bytes, version } =
+        status.map_err(|error| FlagError::Invalid(format!("{file}: {error}")))?;
+    let cells =
+        [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
+    Ok(match values.text("write-out") {
+        "simple" => format!("{}\n", cells.join(", ")),
+        "table" => table(&cells),
+        "json" => {
+            let version = match version.is_empty() {
+                true => String::new(),
+                false => format!(r#","version":{}"#, serde_json::Value::from(version)),
+            };
+            format!(
+                r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{bytes}{version}}}"#
+            ) + "\n"
+        }
+        "fields" => format!(
+            "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {keys}\n\"Size\" : {bytes}\n\
+             \"Version\" : {version}\n"
+        ),
+        other => {
+            let why = "it must be simple, json, table or fields";
+            return Err(FlagError::invalid("write-out", other, why));
+        }
+    })
+}
+
+fn table(cells: &[String; 5]) -> String {
+    const HEADINGS: [&str; 5] = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
+    let width = |column: usize| HEADINGS[column].len().max(cells[column].len());
+    let line = |[left, middle, right]: [&str; 3], cell: &dyn Fn(usize, usize) -> String| {
+        let cells: Vec<String> = (0..5).map(|column| cell(column, width(column))).collect();
+        format!("{left}{}{right}\n", cells.join(middle))
+    };
+    let rule = |corners| line(corners, &|_, width| "─".repeat(width + 2));
+    let headings = line(["│"; 3], &|column, width| format!(" {:^width$} ", HEADINGS[column]));
+    let row = line(["│"; 3], &|column, width| format!(" {:>width$} ", cells[column]));
+    [rule(["┌", "┬", "┐"]), headings, rule(["├", "┼", "┤"]), row, rule(["└", "┴", "┘"])].concat()
+}
+
+/// A size in decimal units, with one decimal place below 10. A database has at least 1 kB.
+fn size(bytes: u64) -> String {
+    let power = bytes.max(1000).ilog(1000).min(4);
+    let value = (bytes as f64 / 1000_f64.powi(power as i32) * 10.0).round() / 10.0;
+    let unit = ["kB", "MB", "GB", "TB"][power as usize - 1];
+    format!("{value:.0$} {unit}", usize::from(value < 10.0))
+}
