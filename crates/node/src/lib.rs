@@ -17,6 +17,8 @@
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
 //! acknowledged write is lost.
 
+#[cfg(feature = "server")]
+mod adopt;
 mod builder;
 mod node;
 mod restore;
@@ -33,12 +35,12 @@ pub use bytes::Bytes;
 pub use kv_service::{
     AuthSettings, Backup, Client, ClientLimits, Consistency, CorruptionChecks, ElectionObserver,
     Error, FormatVersions, Header, HeldLease, HeldLock, Inconsistent, LeaseCounts, LeaseTime,
-    MemoryLimit, NodeStatus, Watch,
+    MemoryLimit, NodeActivity, NodeStatus, Watch,
 };
 pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 pub use kv_statemachine::background::AutoCompaction;
 pub use kv_statemachine::watch::{Event, EventKind, WatchCounts, WatchRequest};
-pub use kv_statemachine::{Alarm, AlarmKind};
+pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction};
 pub use kv_statemachine::{
     CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
     DeleteRangeResponse, GrantLeaseRequest, GrantLeaseResponse, HashKv, KeyRange, KeyValue,

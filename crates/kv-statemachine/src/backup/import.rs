@@ -22,13 +22,11 @@ use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta::{self, Applied};
 use crate::types::error::Failed;
+use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
 
 /// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
-
-/// No real store reaches this revision. The limit keeps later increments from overflowing.
-const MAX_REVISION: i64 = 1 << 61;
 
 /// How many bytes are buffered before they are committed to the store.
 const COMMIT_BYTES: usize = 4 << 20;
@@ -91,7 +89,7 @@ pub fn import(
     Ok(Imported { machine, keys_of_missing_leases })
 }
 
-fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+pub(super) fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
     if !file.has_bucket(KEYS) || !file.has_bucket(META) {
         return Err(invalid("not an etcd database"));
     }
@@ -240,7 +238,7 @@ impl Import<'_> {
     }
 }
 
-fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
+pub(super) fn bad_row(bucket: &str, key: &[u8]) -> BackupError {
     let key = key[..key.len().min(64)].escape_ascii();
     invalid(format!("cannot decode row {key} in bucket {bucket}"))
 }

@@ -28,6 +28,7 @@
 mod bolt;
 mod export;
 mod import;
+mod status;
 mod wal;
 
 use std::io;
@@ -36,7 +37,8 @@ use raft_storage::StorageError;
 
 pub use export::Export;
 pub use import::{Imported, import};
-pub use wal::unapplied_entries;
+pub use status::BackupStatus;
+pub use wal::EtcdMember;
 
 /// The etcd version whose storage layout backups use.
 pub const STORAGE_VERSION: &str = "3.6.0";
@@ -44,6 +46,7 @@ pub const STORAGE_VERSION: &str = "3.6.0";
 const KEYS: &str = "key";
 const LEASES: &str = "lease";
 const META: &str = "meta";
+const MEMBERS: &str = "members";
 const AUTH: &str = "auth";
 const USERS: &str = "authUsers";
 const ROLES: &str = "authRoles";

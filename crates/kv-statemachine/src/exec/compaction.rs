@@ -7,7 +7,7 @@ use crate::exec::writer::Writer;
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, changes, mark_key};
 use crate::state::meta::RemovalProgress;
 use crate::types::error::KvError;
-use crate::types::limits::MAX_REMOVED_BYTES;
+use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
 
 /// Applies a compaction.
 ///
@@ -40,6 +40,27 @@ pub(crate) fn compact(
     Ok(())
 }
 
+/// Raises the revision to `to` and compacts there, unless it is already as high. The revisions in
+/// between have no changes.
+///
+/// # Errors
+///
+/// [`KvError::FutureRevision`] above [`MAX_REVISION`].
+pub(crate) fn bump_revision(
+    writer: &mut Writer,
+    progress: &mut RemovalProgress,
+    to: i64,
+) -> Result<(), KvError> {
+    if to > MAX_REVISION {
+        return Err(KvError::FutureRevision);
+    }
+    if to <= writer.revision {
+        return Ok(());
+    }
+    writer.revision = to;
+    compact(writer, progress, to)
+}
+
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
 ///
 /// Walks the changes up to the compact revision *c*. For each change, it removes the version that
@@ -63,6 +84,7 @@ pub(crate) fn remove_compacted(
         let Some(previous) = row.kind.previous() else { continue };
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
         if previous.main < target {
+            writer.activity.removed_versions += 1;
             writer.overlay.delete(CHANGES, id(previous));
             writer.overlay.delete(ENDED, id(row.at));
             if row.ends_value {

@@ -18,7 +18,7 @@ fn versions_are_reported() {
     let (code, out, _) = run(&["--version"]);
     assert_eq!(code, Some(0));
     let lines: Vec<&str> = out.lines().collect();
-    assert_eq!(lines[0], "etcd Version: 3.6.0");
+    assert_eq!(lines[0], "etcd Version: 3.7.0");
     assert!(lines.contains(&format!("Balsa Version: {}", env!("CARGO_PKG_VERSION")).as_str()));
     let build = if cfg!(feature = "rocksdb") { "full" } else { "small, without RocksDB" };
     assert!(lines.contains(&format!("Build: {build}").as_str()));
@@ -162,7 +162,7 @@ async fn a_port_in_use_is_reported() {
     drop(taken);
 }
 
-/// Balsa cannot read etcd's data, so it refuses to start in an etcd data directory. Otherwise a
+/// A node does not start in a directory of etcd that it cannot adopt. Otherwise a
 /// user who replaces `etcd` with `balsa` would find an empty store.
 #[tokio::test]
 async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {

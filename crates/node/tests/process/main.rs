@@ -40,6 +40,7 @@ mod members;
 mod monitor;
 mod monitoring;
 mod partitions;
+mod revision_bump;
 mod traces;
 mod versions;
 mod watches;
@@ -60,11 +61,15 @@ mod disks;
 
 // Full suite: these need etcd, curl or openssl.
 #[cfg(feature = "rocksdb")]
+mod adoption;
+#[cfg(feature = "rocksdb")]
 mod backups;
 #[cfg(feature = "rocksdb")]
 mod etcdctl;
 #[cfg(feature = "rocksdb")]
 mod gateway;
+#[cfg(feature = "rocksdb")]
+mod metrics;
 #[cfg(feature = "rocksdb")]
 mod pages;
 #[cfg(feature = "rocksdb")]

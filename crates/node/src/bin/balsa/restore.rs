@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use balsa::{Node, RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
-use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args};
+use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args, revision_bump};
 
 /// Flags shared with a node have the same defaults.
 pub const FLAGS: &[Flag] = &[
@@ -57,8 +57,13 @@ impl RestoreSettings {
             return Ok(None);
         }
         let values = Values::of(FLAGS, line.flags.into_iter().collect());
+        RestoreSettings::new(&values, &line.words).map(Some)
+    }
+
+    /// Validates the flags, and the arguments that are not flags.
+    pub fn new(values: &Values, words: &[String]) -> Result<Self, FlagError> {
         let usage = |text: &str| Err(FlagError::Usage(text.to_owned()));
-        let source = match (&line.words[..], values.text("from-data-dir")) {
+        let source = match (words, values.text("from-data-dir")) {
             ([file], "") if values.switch("skip-hash-check")? => {
                 RestoreSource::UncheckedFile(file.into())
             }
@@ -69,10 +74,7 @@ impl RestoreSettings {
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
         };
-        let revision_bump = values.number_up_to("bump-revision", 1 << 60)?;
-        if (revision_bump > 0) != values.switch("mark-compacted")? {
-            return usage("--bump-revision and --mark-compacted need each other");
-        }
+        let revision_bump = revision_bump(values)?;
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),
@@ -80,7 +82,7 @@ impl RestoreSettings {
         };
         let urls = "initial-advertise-peer-urls";
         let advertised = values.urls(urls)?;
-        let initial_members = initial_members(&values, &name, &advertised)?;
+        let initial_members = initial_members(values, &name, &advertised)?;
         // With a wrong name, two members would get the same id.
         let advertised = InitialMember::new(name.clone(), &advertised).peer_urls;
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
@@ -91,7 +93,7 @@ impl RestoreSettings {
             return Err(FlagError::invalid(urls, values.text(urls), why));
         }
         let token = values.text("initial-cluster-token").to_owned();
-        Ok(Some(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members }))
+        Ok(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members })
     }
 
     /// Restores, and prints the result.

@@ -1,7 +1,7 @@
 //! All flags: those of etcd 3.7, and a few of Balsa's own.
 
 /// A flag of the command line, the environment and the configuration file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Flag {
     /// Its name, without dashes.
     pub name: &'static str,
@@ -402,6 +402,13 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "form a new single-member cluster, after quorum is permanently lost",
     ),
+    implemented(
+        "bump-revision",
+        Number,
+        "0",
+        "with --force-new-cluster: amount to add to the revision",
+    ),
+    implemented("mark-compacted", Bool, "false", "compact all history; requires --bump-revision"),
     flag("unsafe-no-fsync", Bool, "false", NoEffect),
     // Flags that etcd accepts and ignores.
     flag("force", Text, "", NoEffect),
