@@ -253,10 +253,11 @@ pub fn socket_of(connection: &Connection) -> &Socket {
 
 /// The address of the other side. A Unix socket has none.
 pub fn remote_address(socket: &Socket) -> Option<SocketAddr> {
-    match socket {
-        Either::Left(stream) => stream.peer_addr().ok(),
-        Either::Right(_) => None,
-    }
+    let Either::Left(stream) = socket else { return None };
+    let mut address = stream.peer_addr().ok()?;
+    // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+    address.set_ip(address.ip().to_canonical());
+    Some(address)
 }
 
 /// Peeks at the first byte. `None` if the connection ends first.
@@ -444,6 +445,18 @@ mod tests {
         }
         assert_eq!(events.count(began + LOG_INTERVAL), Some(60));
         assert_eq!(events.count(began + LOG_INTERVAL), None);
+    }
+
+    #[tokio::test]
+    async fn an_ipv4_client_of_an_ipv6_socket_has_an_ipv4_address() {
+        let socket = tokio::net::TcpSocket::new_v6().expect("create a socket");
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false).expect("accept both families");
+        socket.bind((net::Ipv4Addr::LOCALHOST.to_ipv6_mapped(), 0).into()).expect("bind a port");
+        let listener = socket.listen(1).expect("the socket is listening");
+        let port = listener.local_addr().expect("get the local address").port();
+        let client = net::TcpStream::connect(("127.0.0.1", port)).expect("connect");
+        let accepted = accept(&Either::Left(listener)).await.expect("accept the connection");
+        assert_eq!(remote_address(&accepted), client.local_addr().ok());
     }
 
     fn listen(address: &ListenAddress) -> io::Result<Listener> {

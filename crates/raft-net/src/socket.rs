@@ -3,11 +3,12 @@
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 
+use rustix::net::sockopt;
 use tokio::net::{TcpSocket, TcpStream, UnixSocket, UnixStream};
 use tokio_util::either::Either;
 
@@ -24,7 +25,8 @@ pub fn host_of_unix_socket(path: &str) -> &str {
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddress {
-    /// A TCP address. With port 0 the system chooses a free port.
+    /// A TCP address. With port 0 the system chooses a free port. `[::]` accepts both IPv6 and
+    /// IPv4, or only IPv4 on a system without IPv6.
     Tcp(SocketAddr),
     /// The path of a Unix socket.
     Unix(PathBuf),
@@ -54,10 +56,11 @@ impl ListenAddress {
     pub fn bind(&self) -> io::Result<BoundSocket> {
         match self {
             ListenAddress::Tcp(address) => {
-                let new = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
-                let socket = new()?;
+                let (socket, ip) = tcp_socket(address.ip(), TcpSocket::new_v6)?;
+                let mut address = *address;
+                address.set_ip(ip);
                 socket.set_reuseaddr(true)?;
-                socket.bind(*address)?;
+                socket.bind(address)?;
                 Ok(BoundSocket(Either::Left(socket)))
             }
             ListenAddress::Unix(path) => {
@@ -67,6 +70,26 @@ impl ListenAddress {
                 Ok(BoundSocket(Either::Right((SocketFile(path.clone()), socket))))
             }
         }
+    }
+}
+
+/// Creates a socket for `ip`, and returns it with the address to bind.
+fn tcp_socket(
+    ip: IpAddr,
+    new_v6: fn() -> io::Result<TcpSocket>,
+) -> io::Result<(TcpSocket, IpAddr)> {
+    match ip {
+        IpAddr::V4(_) => Ok((TcpSocket::new_v4()?, ip)),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => match new_v6() {
+            Ok(socket) => {
+                // The default depends on the system's settings.
+                sockopt::set_ipv6_v6only(&socket, false)?;
+                Ok((socket, ip))
+            }
+            // The kernel has no IPv6, or a sandbox forbids it.
+            Err(_) => Ok((TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into())),
+        },
+        IpAddr::V6(_) => Ok((new_v6()?, ip)),
     }
 }
 
@@ -114,5 +137,20 @@ impl BoundSocket {
             Either::Left(socket) => socket.local_addr().map(ListenAddress::Tcp),
             Either::Right((file, _)) => Ok(file.address()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_ipv6_only_the_wildcard_address_falls_back_to_ipv4() {
+        let unsupported = || Err(rustix::io::Errno::AFNOSUPPORT.into());
+        let (socket, ip) =
+            tcp_socket(Ipv6Addr::UNSPECIFIED.into(), unsupported).expect("create a socket");
+        assert_eq!(ip, Ipv4Addr::UNSPECIFIED);
+        assert!(socket.local_addr().expect("get the local address").is_ipv4());
+        assert!(tcp_socket(Ipv6Addr::LOCALHOST.into(), unsupported).is_err());
     }
 }
