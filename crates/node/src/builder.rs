@@ -1,6 +1,7 @@
 //! Configures a node, and wires its parts together.
 
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,6 +127,7 @@ impl NodeBuilder {
         listen_peer(address: impl Into<ListenAddress>);
         listen_peer_with(address: impl Into<ListenAddress>, encryption: Encryption);
         peer_tls(tls: Tls);
+        peer_local_address(address: IpAddr);
         max_format_version(version: u32);
         election_timeout(timeout: Duration);
         heartbeat_interval(interval: Duration);

@@ -1,6 +1,7 @@
 //! The builder for a node that runs any state machine.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,6 +175,14 @@ impl<S> Builder<S> {
     /// ```
     pub fn peer_tls(mut self, tls: Tls) -> Self {
         self.settings.peer_options.tls = Some(tls);
+        self
+    }
+
+    /// The source address of connections to peers. By default the system chooses it, and on a host
+    /// with several addresses it may choose one that the node's certificate or a firewall does not
+    /// allow. Peers must be reachable in the same address family.
+    pub fn peer_local_address(mut self, address: IpAddr) -> Self {
+        self.settings.peer_options.local_address = Some(address);
         self
     }
 

@@ -228,8 +228,8 @@ impl Call<'_> {
     }
 }
 
-/// Connects to a server's client port. Only the certificates and the connect and handshake timeouts
-/// in `options` apply.
+/// Connects to a server's client port. Only the certificates, the local address, and the connect
+/// and handshake timeouts in `options` apply.
 ///
 /// # Errors
 ///
@@ -287,13 +287,14 @@ type PeerStream = TokioIo<Either<Socket, ClientStream>>;
 
 impl Connector {
     async fn open(self) -> io::Result<PeerStream> {
-        let Options { connect_timeout, handshake_timeout, tls, .. } = self.options;
+        let Options { local_address, connect_timeout, handshake_timeout, tls, .. } = self.options;
         let (socket, host) = match &self.address.address {
             Address::Tcp { host, .. } => {
                 // The connector tries all addresses of a host name within the timeout.
                 let mut tcp = HttpConnector::new();
                 tcp.set_connect_timeout(Some(connect_timeout));
                 tcp.set_nodelay(true);
+                tcp.set_local_address(local_address);
                 let uri = format!("http://{}", self.address).parse().map_err(io::Error::other)?;
                 let stream = tcp.call(uri).await.map_err(io::Error::other)?;
                 (Either::Left(stream.into_inner()), host.trim_matches(['[', ']']))

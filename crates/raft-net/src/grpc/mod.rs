@@ -40,6 +40,7 @@ mod shared;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,6 +91,8 @@ pub struct Options {
     /// The HTTP/2 stream window: the bytes in flight before the receiver has read them. It should
     /// match the bandwidth-delay product. At most 2^31 - 1.
     pub window_bytes: u32,
+    /// The source address of outgoing TCP connections. With `None`, the system chooses it.
+    pub local_address: Option<IpAddr>,
     /// The timeout of a TCP connect.
     pub connect_timeout: Duration,
     /// The timeout of each handshake after that: TLS, then the nodes' own.
@@ -123,6 +126,7 @@ impl Default for Options {
             queue_bytes: 64 << 20,
             max_frame_bytes: crate::codec::MAX_FRAME_BYTES,
             window_bytes: 8 << 20,
+            local_address: None,
             connect_timeout: Duration::from_secs(1),
             handshake_timeout: Duration::from_secs(2),
             backoff_min: Duration::from_millis(20),
