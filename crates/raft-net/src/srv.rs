@@ -7,6 +7,7 @@
 //!
 //! The name servers and the search domains are those in `/etc/resolv.conf`.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use hickory_resolver::TokioResolver;
@@ -73,6 +74,16 @@ impl Domain {
         let dash = if suffix.is_empty() { "" } else { "-" };
         ["-ssl", ""].map(|ssl| format!("_{service}{ssl}{dash}{suffix}._tcp.{name}"))
     }
+}
+
+/// All names of an address, from `/etc/hosts` or else its PTR records. Empty if the lookup fails.
+pub(crate) async fn reverse_names(ip: IpAddr) -> Vec<String> {
+    let lookup = async { TokioResolver::builder_tokio()?.build()?.reverse_lookup(ip).await };
+    let name = |record: &Record| match &record.data {
+        RData::PTR(name) => Some(name.to_ascii().trim_end_matches('.').to_owned()),
+        _ => None,
+    };
+    lookup.await.map(|found| found.answers().iter().filter_map(name).collect()).unwrap_or_default()
 }
 
 async fn look_up(

@@ -22,12 +22,16 @@ use super::harness::{
     CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools, namespaces,
 };
 
-/// The name server's domain. Every host in it resolves to the cluster's address.
+/// The name server's domain. Its hosts resolve to the cluster's address, or to [`POD`].
 const DOMAIN: &str = "balsa.test";
+/// The address of the hosts in the domain whose first label is `pod`. Resolvers do not ask a name
+/// server for the reverse names of a loopback address.
+const POD: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// The keys of the token `t` in a discovery service.
 const REGISTRY: &str = "/_etcd/registry/t";
 /// DNS record types.
 const A: u16 = 1;
+const PTR: u16 = 12;
 const SRV: u16 = 33;
 /// The name server responds with SERVFAIL for a name whose record has this port.
 const FAILS: u16 = 0;
@@ -200,6 +204,39 @@ async fn members_with_mutual_tls_find_each_other_by_srv_records() {
     assert!(members.iter().all(|it| it.peer_ur_ls[0].starts_with("https://n")), "{members:?}");
 }
 
+/// A Kubernetes pod has one reverse name for each service that selects it.
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
+    if namespaces::rerun_in_network_namespace(
+        "discovery::a_wildcard_certificate_of_a_peer_may_match_any_reverse_name",
+    ) {
+        return;
+    }
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    let (dns, ca) = (NameServer::start(&cluster).await, cluster.use_mutual_tls());
+    namespaces::add_address(POD);
+    let [a, b, c, d] = POD.octets();
+    let reverse = format!("{d}.{c}.{b}.{a}.in-addr.arpa");
+    for host in ["pod.first.balsa.test", "pod.Second.balsa.test", "pod.forged.test"] {
+        dns.records.lock().expect("mutex poisoned").push((reverse.clone(), host.to_owned(), 1));
+    }
+    dns.serve(&mut cluster, 0);
+    cluster.start_all().await;
+    for (wildcard, is_accepted) in [
+        ("*.first.balsa.test", true),
+        ("*.second.balsa.test", true),
+        ("*.third.balsa.test", false),
+        // This name does not resolve back to the address.
+        ("*.forged.test", false),
+    ] {
+        ca.issue("pod", &[wildcard]);
+        let (url, source) = (cluster.tls_peer_url(0), format!("--interface {POD}"));
+        let found = crate::tls::gets_response(&cluster, &url, "pod", &source);
+        assert_eq!(found, is_accepted, "{wildcard}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_uses_a_service_with_mutual_tls() {
     // The first node is the discovery service, and the second bootstraps another cluster.
@@ -264,7 +301,7 @@ fn peer_port(node: usize) -> u16 {
     2380 + 10 * node as u16
 }
 
-/// An SRV record: its name, its host and its port.
+/// An SRV or PTR record: its name, its host and its port.
 type Record = (String, String, u16);
 
 /// A name server on the cluster's address. Stops when dropped.
@@ -326,9 +363,12 @@ fn response(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
         at = end;
     }
     let (name, kind) = (labels.join("."), u16::from_be_bytes([query[at + 1], query[at + 2]]));
-    let srv_data = |(_, host, port): &Record| {
-        // The priority and the weight are 0.
-        let mut data = [[0; 2], [0; 2], port.to_be_bytes()].concat();
+    let record_data = |(_, host, port): &Record| {
+        let mut data = match kind {
+            // The priority and the weight are 0.
+            SRV => [[0; 2], [0; 2], port.to_be_bytes()].concat(),
+            _ => Vec::new(),
+        };
         for label in host.split('.').chain([""]) {
             data.push(label.len() as u8);
             data.extend(label.bytes());
@@ -336,8 +376,9 @@ fn response(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
         data
     };
     let found: Vec<Vec<u8>> = match kind {
+        A if name.starts_with("pod.") && name.ends_with(DOMAIN) => vec![POD.octets().to_vec()],
         A if name.ends_with(DOMAIN) => vec![ip.octets().to_vec()],
-        SRV => records.iter().filter(|record| record.0 == name).map(srv_data).collect(),
+        SRV | PTR => records.iter().filter(|record| record.0 == name).map(record_data).collect(),
         _ => Vec::new(),
     };
     let fails = records.iter().any(|record| record.0 == name && record.2 == FAILS);

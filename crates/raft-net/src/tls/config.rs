@@ -14,7 +14,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
 use x509_parser::prelude::{Validity, X509Version, parse_x509_certificate, parse_x509_crl};
 
-use super::verify::{Revoked, Verifier, reason};
+use super::verify::{Revoked, VERSION_1, Verifier, reason};
 
 /// The settings of a [`Tls`](super::Tls), with the same semantics as in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,9 @@ pub struct TlsConfig {
     pub allowed_common_names: Vec<String>,
     /// If not empty, the other side's certificate must be valid for one of these hosts.
     pub allowed_hostnames: Vec<String>,
-    /// Whether a client whose certificate names hosts must connect from one of them.
+    /// Whether a client whose certificate names hosts must connect from one of them. A wildcard is
+    /// compared with the reverse names of the client's address: with all of them if the feature
+    /// `srv` is enabled, and otherwise with the first.
     pub checks_client_address: bool,
     /// Whether the other side has the same settings, as the members of a cluster do. Then changed
     /// files are rejected if they would not accept their own certificate.
@@ -332,8 +334,7 @@ impl CertFiles {
         let (_, cert) =
             parse_x509_certificate(&chain[0]).map_err(|why| TlsError::file(path, why))?;
         if cert.version() != X509Version::V3 {
-            let why = "the certificate is not X.509 version 3: issue it again, with extensions";
-            return Err(TlsError::file(path, why));
+            return Err(TlsError::file(path, VERSION_1));
         }
         Ok(cert.validity().clone())
     }

@@ -89,7 +89,7 @@ impl Tls {
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-tls")
             .worker_threads(1)
-            .enable_time()
+            .enable_all()
             .build()
             .map_err(|error| TlsError::Thread(error.to_string()))?;
         let (reloads, loaded) = watch::channel(Arc::new(first));

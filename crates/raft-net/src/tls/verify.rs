@@ -19,7 +19,8 @@ use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
     RootCertStore, SignatureScheme,
 };
-use tokio::task::JoinSet;
+use tokio::net::lookup_host;
+use tokio::task::{JoinSet, spawn_blocking};
 use x509_parser::prelude::{
     ASN1Time, GeneralName, Validity, X509Certificate, X509Version, parse_x509_certificate,
 };
@@ -32,6 +33,11 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 });
+
+/// The error for a certificate of X.509 version 1, which `rustls` cannot verify.
+pub(super) const VERSION_1: &str = "the certificate is X.509 version 1, which is not supported: \
+    sign its request again with an extension, such as `openssl x509 -req ... -extfile <(echo \
+    basicConstraints=CA:FALSE)`; the key and the CA can stay";
 
 /// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
 pub(super) type Revoked = BTreeMap<Vec<u8>, BTreeSet<String>>;
@@ -256,8 +262,6 @@ impl ServerCertVerifier for Verifier {
 
 /// Checks that a client connects from one of the hosts in its certificate, if that names any.
 pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) -> io::Result<()> {
-    // A socket for IPv6 shows a client with IPv4 as `::ffff:a.b.c.d`.
-    let ip = ip.to_canonical();
     let parsed = parse(cert).map_err(io::Error::other)?;
     let names = parsed.subject_alternative_name().map_err(io::Error::other)?;
     let names = names.map_or(&[][..], |names| &names.value.general_names);
@@ -265,20 +269,23 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     if !names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
         return Ok(());
     }
-    let has_ip = move |host: &str| {
-        dns_lookup::lookup_host(host).is_ok_and(|mut all| all.any(|one| one == ip))
-    };
     // Look all names up concurrently, since an unknown name can take seconds.
-    let mut lookups = JoinSet::new();
+    let (mut lookups, mut domains) = (JoinSet::new(), Vec::new());
     for name in names {
         let GeneralName::DNSName(name) = name else { continue };
-        let name = name.to_ascii_lowercase();
-        lookups.spawn_blocking(move || match name.strip_prefix('*') {
-            // The owner of an address can give it any name, so the name must resolve back to it.
-            Some(domain) => dns_lookup::lookup_addr(&ip)
-                .is_ok_and(|found| found.to_ascii_lowercase().ends_with(domain) && has_ip(&found)),
-            None => has_ip(&name),
+        match name.strip_prefix('*') {
+            Some(domain) => domains.push(domain.to_ascii_lowercase()),
+            None => drop(lookups.spawn(resolves_to((*name).to_owned(), ip))),
+        }
+    }
+    if !domains.is_empty() {
+        // A Kubernetes pod has one reverse name for each service that selects it.
+        #[cfg(feature = "srv")]
+        lookups.spawn({
+            let domains = domains.clone();
+            async move { has_name_in(domains, crate::srv::reverse_names(ip).await, ip).await }
         });
+        lookups.spawn(async move { has_name_in(domains, first_reverse_name(ip).await, ip).await });
     }
     while let Some(matches) = lookups.join_next().await {
         if matches? {
@@ -290,6 +297,31 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
          verification",
         subject(cert)
     )))
+}
+
+/// Whether a host name resolves to this address.
+async fn resolves_to(host: String, ip: IpAddr) -> bool {
+    lookup_host((host, 0)).await.is_ok_and(|mut found| found.any(|address| address.ip() == ip))
+}
+
+/// Whether one of the reverse names of an address ends with one of the domains. The owner of an
+/// address can give it any name, so the name must also resolve back to the address.
+async fn has_name_in(domains: Vec<String>, names: Vec<String>, ip: IpAddr) -> bool {
+    for name in names {
+        let name = name.to_ascii_lowercase();
+        let is_in = |domain: &String| name.ends_with(domain);
+        if domains.iter().any(is_in) && resolves_to(name, ip).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// The reverse name from the system's resolver. It knows sources other than DNS, but reports only
+/// the first name.
+async fn first_reverse_name(ip: IpAddr) -> Vec<String> {
+    let found = spawn_blocking(move || dns_lookup::lookup_addr(&ip)).await;
+    found.into_iter().flatten().collect()
 }
 
 /// Describes common TLS errors in a way that tells the operator what to fix.
@@ -327,6 +359,14 @@ pub(super) fn reason(error: &Error) -> String {
             CertificateError::Revoked => "the certificate is revoked",
             CertificateError::ApplicationVerificationFailure => {
                 "the certificate has none of the allowed names"
+            }
+            // `rustls` has no variants for these errors of `webpki`.
+            CertificateError::Other(other) if other.to_string() == "UnsupportedCertVersion" => {
+                VERSION_1
+            }
+            CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
+                "the certificate is marked as a CA (CaUsedAsEndEntity): issue it again with \
+                 basicConstraints=CA:FALSE, or add it to the file of trusted CAs"
             }
             other => return format!("the certificate is invalid: {other}"),
         },

@@ -5,6 +5,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::net::Ipv4Addr;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -14,6 +15,9 @@ use super::schedule::run_shared;
 
 /// Set in the copy of a test that runs in a network namespace.
 const IN_NETWORK_NAMESPACE: &str = "BALSA_TEST_IN_NETWORK_NAMESPACE";
+
+/// The interface index of the loopback device.
+const LOOPBACK_INDEX: u32 = 1;
 
 const NEW_USER_NAMESPACE: [&str; 2] = ["--user", "--map-root-user"];
 
@@ -64,6 +68,19 @@ pub fn rerun_in_network_namespace(test: &str) -> bool {
     true
 }
 
+/// Does what `ip address add IP dev lo` does. Only for a test in its own network namespace.
+pub fn add_address(ip: Ipv4Addr) {
+    const RTM_NEWADDR: u16 = 20;
+    const AF_INET: u8 = 2;
+    const IFA_LOCAL: u16 = 2;
+    assert!(env::var_os(IN_NETWORK_NAMESPACE).is_some(), "this would change the host's network");
+    // `ifaddrmsg`: family, prefix length, flags, scope, interface. Then an attribute of 8 bytes.
+    let mut request = [[AF_INET, 32, 0, 0], LOOPBACK_INDEX.to_ne_bytes()].concat();
+    request.extend([8, IFA_LOCAL].map(u16::to_ne_bytes).concat());
+    request.extend(ip.octets());
+    send_netlink(RTM_NEWADDR, &request);
+}
+
 fn user_flags(flags: &'static [&str]) -> impl Iterator<Item = OsString> {
     flags.iter().filter(|_| *USES_USER_NAMESPACE).map(Into::into)
 }
@@ -71,16 +88,19 @@ fn user_flags(flags: &'static [&str]) -> impl Iterator<Item = OsString> {
 /// Does what `ip link set lo up` does, without needing iproute2. See `rtnetlink(7)`.
 fn enable_loopback() {
     const RTM_NEWLINK: u16 = 16;
-    const NLM_F_REQUEST: u16 = 1;
-    const LOOPBACK_INDEX: u32 = 1;
     const IFF_UP: u32 = 1;
-    // `nlmsghdr`: length, type, flags, sequence number, port.
-    let mut message = 32_u32.to_ne_bytes().to_vec();
-    message.extend([RTM_NEWLINK, NLM_F_REQUEST].map(u16::to_ne_bytes).concat());
-    message.extend([0; 8]);
     // `ifinfomsg`: family and device type, interface, new flags, mask of the flags to change.
-    message.extend([0, LOOPBACK_INDEX, IFF_UP, IFF_UP].map(u32::to_ne_bytes).concat());
+    send_netlink(RTM_NEWLINK, &[0, LOOPBACK_INDEX, IFF_UP, IFF_UP].map(u32::to_ne_bytes).concat());
+}
+
+fn send_netlink(kind: u16, request: &[u8]) {
+    const NLM_F_REQUEST: u16 = 1;
+    // `nlmsghdr`: length, type, flags, sequence number, port.
+    let mut message = (16 + request.len() as u32).to_ne_bytes().to_vec();
+    message.extend([kind, NLM_F_REQUEST].map(u16::to_ne_bytes).concat());
+    message.extend([0; 8]);
+    message.extend(request);
     let socket = rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None);
     let socket = socket.expect("open a netlink socket");
-    rustix::net::send(&socket, &message, SendFlags::empty()).expect("enable the loopback device");
+    rustix::net::send(&socket, &message, SendFlags::empty()).expect("send the netlink request");
 }

@@ -17,10 +17,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::harness::{Load, STEP_TIMEOUT, TestCluster, balsa, etcd_tools};
+use crate::backups::succeed;
 use crate::harness::certificates::{Ca, SOURCE, expire, for_servers};
 
 /// Whether `curl` gets a response. `cert` names its client certificate, or is empty.
-fn gets_response(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
+pub fn gets_response(cluster: &TestCluster, url: &str, cert: &str, options: &str) -> bool {
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
     curl.args(["--cacert", "ca.pem", &format!("{url}/version")]).args(options.split_whitespace());
@@ -128,6 +129,37 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         let plain_port = format!("https://{}", cluster.endpoints()[0]);
         assert!(!gets_response(&cluster, &plain_port, "client", ""));
     }
+}
+
+/// etcd accepts both kinds of certificates.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_says_how_to_reissue_certificates_that_openssl_makes_by_default() {
+    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    cluster.use_mutual_tls().issue_with("marked", &[], |params| {
+        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    });
+    let sign = "-in old.csr -CA ca.pem -CAkey ca.key -out old.pem";
+    // Since OpenSSL 3.2, version 1 needs an option.
+    let script = format!(
+        "openssl req -new -key client.key -subj /CN=old -out old.csr; cp client.key old.key
+         openssl req -x509v1 {sign} || openssl x509 -req {sign}"
+    );
+    succeed(cluster.directory(), &script);
+    let [cert, key] = ["old.pem", "old.key"].map(|file| cluster.directory().join(file));
+    let own = Tls::load(TlsConfig::mutual(cert, key, cluster.directory().join("ca.pem")));
+    let advice = "-extfile <(echo basicConstraints=CA:FALSE)";
+    assert!(own.is_err_and(|error| error.to_string().contains(advice)));
+
+    // At other levels, only one rejection per second is logged.
+    cluster.add_flags(0, "--log-level=debug");
+    cluster.start_all().await;
+    let url = client_url(&cluster);
+    assert!(!gets_response(&cluster, &url, "marked", ""));
+    cluster.wait_for_log(0, &["marked as a CA", "basicConstraints=CA:FALSE"]).await;
+    assert!(!gets_response(&cluster, &url, "old", ""));
+    cluster.wait_for_log(0, &["X.509 version 1", advice]).await;
+    succeed(cluster.directory(), &format!("bash -c 'openssl x509 -req {sign} {advice}'"));
+    assert!(gets_response(&cluster, &url, "old", ""));
 }
 
 #[tokio::test(flavor = "multi_thread")]
