@@ -119,6 +119,16 @@ impl Drop for Restore<'_> {
     }
 }
 
+/// Whether a node has run with this directory, so that the settings for bootstrapping no longer
+/// matter. The first start after a restore still compares them with the restored members.
+///
+/// # Errors
+///
+/// Those of [`identify`].
+pub fn has_started(data_dir: &Path) -> Result<bool, StorageError> {
+    Ok(identify(data_dir)?.is_some() && !is_just_restored(data_dir)?)
+}
+
 /// Whether the directory was restored, and no node has run with it yet.
 pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
     exists(&data_dir.join(RESTORED))

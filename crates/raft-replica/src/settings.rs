@@ -204,8 +204,23 @@ impl Settings {
         })
     }
 
+    /// Validates the initial members. A node that has run before knows its members from its log,
+    /// so it discards an invalid list instead of failing.
+    pub(crate) fn check_initial_members(&mut self) -> Result<(), StartError> {
+        let Err(error) = self.bootstrap_owner().and_then(|_| self.check_peer_tls()) else {
+            return Ok(());
+        };
+        if !self.has_log_in_data_dir() || !directory::has_started(&self.data_dir)? {
+            return Err(error);
+        }
+        let setting = self.names.initial_members;
+        tracing::warn!(%error, "{setting} is ignored: the data directory lists the members");
+        self.initial_members.clear();
+        Ok(())
+    }
+
     /// Checks that this node has certificates, if it needs them to reach an initial member.
-    pub(crate) fn check_peer_tls(&self) -> Result<(), StartError> {
+    fn check_peer_tls(&self) -> Result<(), StartError> {
         let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
         for url in self.initial_members.iter().flat_map(|initial_member| &initial_member.peer_urls)
         {

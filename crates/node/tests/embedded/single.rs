@@ -188,6 +188,17 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
     }
 }
 
+#[tokio::test]
+async fn a_node_with_data_ignores_invalid_initial_members() {
+    let directory = TempDir::new().unwrap();
+    let node = start(&directory).await;
+    node.client().put("a", "1").await.expect("put");
+    node.stop().await;
+    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let node = builder.initial_member("other", ["http://a:1"]).start().await.expect("restart");
+    assert_eq!(value(&node.client(), "a").await.as_deref(), Some("1"));
+}
+
 /// Automatic compaction deletes old revisions and keeps the latest values.
 #[tokio::test]
 async fn old_revisions_are_compacted_automatically() {

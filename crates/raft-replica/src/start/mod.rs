@@ -93,9 +93,9 @@ pub(crate) async fn open(
     mut settings: Settings,
     runtime: NodeRuntime,
 ) -> Result<Opened, StartError> {
+    settings.check_initial_members()?;
     settings.initial_members = settings.all_initial_members();
     let mut own = settings.own_initial_member()?;
-    settings.check_peer_tls()?;
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = settings.needs_initial_members()?;
