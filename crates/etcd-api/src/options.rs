@@ -44,11 +44,12 @@ pub struct Options {
     /// connections wait to be accepted. `None` allows as many as the memory limit and the process's
     /// file descriptor limit do, minus a reserve for the node.
     pub connections: Option<usize>,
-    /// The maximum number of concurrent requests per connection. The memory limit may lower it.
+    /// The maximum number of concurrent requests per connection, or 0 for no limit. The memory
+    /// limit may lower it.
     pub concurrent_streams: u32,
     /// The idle time after which a client is pinged. Zero disables pings.
     pub keepalive_interval: Duration,
-    /// How long to wait for a ping ack before closing the connection.
+    /// How long to wait for a ping ack before closing the connection. Zero disables pings.
     pub keepalive_timeout: Duration,
     /// The minimum interval between a client's pings while nothing else is sent to it. A client
     /// that pings more often is disconnected.

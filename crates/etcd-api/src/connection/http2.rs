@@ -65,8 +65,12 @@ pub async fn serve(
     // One connection can get half of the pool. Beyond that, the client queues its calls itself.
     let pool = endpoint.connection.accounts.calls.largest();
     let streams = u32::try_from(pool / 4 / CALL_BYTES).unwrap_or(u32::MAX);
+    let streams = match handler.options.concurrent_streams {
+        0 => streams,
+        limit => streams.min(limit),
+    };
     let mut connection = Builder::new()
-        .max_concurrent_streams(streams.min(handler.options.concurrent_streams))
+        .max_concurrent_streams(streams)
         .initial_window_size((pool / WINDOW_DIVISOR).clamp(16 << 10, 1 << 20) as u32)
         .initial_connection_window_size(MAX_WINDOW)
         .data_frame_budget(FRAME_BUDGET_BYTES)
@@ -128,7 +132,7 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
     /// How often per interval the traffic is checked.
     const CHECKS: u32 = 4;
     let (mut received, mut silent_checks) = (connection.received.get(), 0);
-    while !options.keepalive_interval.is_zero() {
+    while !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         sleep(options.keepalive_interval / CHECKS).await;
         let before = std::mem::replace(&mut received, connection.received.get());
         silent_checks = if received == before { silent_checks + 1 } else { 0 };
