@@ -61,6 +61,8 @@ mod disks;
 #[cfg(feature = "rocksdb")]
 mod backups;
 #[cfg(feature = "rocksdb")]
+mod configurations;
+#[cfg(feature = "rocksdb")]
 mod etcdctl;
 #[cfg(feature = "rocksdb")]
 mod gateway;

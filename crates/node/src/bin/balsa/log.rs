@@ -13,6 +13,8 @@ use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -28,6 +30,9 @@ use crate::flags::{LogFormat, Settings};
 
 /// The environment variable that enables logging of worker runs.
 const TRACE: &str = "BALSA_TRACE";
+
+/// The socket of journald's native protocol.
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Balsa's crates, which log at the configured level. Other crates log only warnings and errors.
 const OWN_CRATES: &[&str] = &[
@@ -89,10 +94,13 @@ impl<S: Subscriber> Layer<S> for Log {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = Line::read(event, std::time::SystemTime::now());
-        self.outputs.write(&match self.format {
-            LogFormat::Json => line.json(),
-            LogFormat::Console => line.console(),
-        });
+        self.outputs.write(
+            *event.metadata().level(),
+            &match self.format {
+                LogFormat::Json => line.json(),
+                LogFormat::Console => line.console(),
+            },
+        );
     }
 }
 
@@ -266,10 +274,12 @@ enum Output {
     Stderr,
     Stdout,
     File(Mutex<File>),
+    Journal(Journal),
 }
 
 impl Outputs {
-    /// Opens outputs: `stderr`, `stdout`, or the paths of files. `default` is standard error.
+    /// Opens outputs: `stderr`, `stdout`, `systemd/journal`, or files by path or `file://` URL.
+    /// `default` is standard error.
     pub fn open(names: &[String]) -> Result<Outputs, OutputError> {
         let outputs: Result<Vec<Output>, OutputError> =
             names.iter().map(|name| Output::open(name)).collect();
@@ -277,35 +287,72 @@ impl Outputs {
     }
 
     /// Writes a line. Errors are ignored, since logging must not stop the node.
-    pub fn write(&self, line: &str) {
+    pub fn write(&self, level: Level, line: &str) {
         for output in &self.0 {
-            let _ = output.write(line.as_bytes());
+            let _ = output.write(level, line.as_bytes());
         }
     }
 }
 
 impl Output {
     fn open(name: &str) -> Result<Output, OutputError> {
-        match name {
+        let opened = match name {
             "default" | "stderr" => Ok(Output::Stderr),
             "stdout" => Ok(Output::Stdout),
+            "systemd/journal" => Journal::new(Path::new(JOURNAL_SOCKET)).map(Output::Journal),
             path => OpenOptions::new()
                 .create(true)
                 .append(true)
-                .open(path)
-                .map(|file| Output::File(Mutex::new(file)))
-                .map_err(|error| OutputError { name: name.to_owned(), error }),
-        }
+                .open(path.strip_prefix("file://").unwrap_or(path))
+                .map(|file| Output::File(Mutex::new(file))),
+        };
+        opened.map_err(|error| OutputError { name: name.to_owned(), error })
     }
 
-    fn write(&self, line: &[u8]) -> io::Result<()> {
+    fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
         match self {
             Output::Stderr => io::stderr().lock().write_all(line),
             Output::Stdout => io::stdout().lock().write_all(line),
             Output::File(file) => {
                 file.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).write_all(line)
             }
+            // journald may not be running, or the line may be too long for a datagram.
+            Output::Journal(journal) => {
+                journal.send(level, line).or_else(|_| Output::Stderr.write(level, line))
+            }
         }
+    }
+}
+
+/// Sends lines to journald, each with its priority. See `systemd.journal-fields(7)`.
+struct Journal {
+    /// Not connected, so that it survives a restart of journald.
+    socket: UnixDatagram,
+    path: PathBuf,
+    /// The name of the program, for `journalctl -t`.
+    identifier: String,
+}
+
+impl Journal {
+    fn new(path: &Path) -> io::Result<Journal> {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let identifier = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Ok(Journal { socket: UnixDatagram::unbound()?, path: path.to_owned(), identifier })
+    }
+
+    fn send(&self, level: Level, line: &[u8]) -> io::Result<()> {
+        let priority = match level {
+            Level::ERROR => 3,
+            Level::WARN => 4,
+            Level::INFO => 6,
+            Level::DEBUG | Level::TRACE => 7,
+        };
+        let fields = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={}\n", self.identifier);
+        // A message may contain line breaks, so it is sent with its length.
+        let message = line.trim_ascii_end();
+        let length = (message.len() as u64).to_le_bytes();
+        let entry = [fields.as_bytes(), b"MESSAGE\n", &length, message, b"\n"].concat();
+        self.socket.send_to(&entry, &self.path).map(drop)
     }
 }
 
@@ -399,9 +446,9 @@ mod tests {
     fn lines_are_appended_to_files() {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("a.log");
-        let names = [path.display().to_string()];
-        for line in ["one\n", "two\n"] {
-            Outputs::open(&names).expect("open the log file").write(line);
+        for (scheme, line) in [("", "one\n"), ("file://", "two\n")] {
+            let names = [format!("{scheme}{}", path.display())];
+            Outputs::open(&names).expect("open the log file").write(Level::INFO, line);
         }
         assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
     }
@@ -410,5 +457,20 @@ mod tests {
     fn a_file_that_cannot_be_opened_is_an_error() {
         let error = Outputs::open(&["/nowhere/a.log".to_owned()]).err().expect("no such directory");
         assert!(error.to_string().starts_with("--log-outputs: cannot open /nowhere/a.log"));
+    }
+
+    #[test]
+    fn the_journal_gets_each_line_with_its_priority() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let path = directory.path().join("journal");
+        let journal = Journal::new(&path).expect("create a socket");
+        let journal = Journal { identifier: "etcd".to_owned(), ..journal };
+        assert!(journal.send(Level::WARN, b"a\n").is_err(), "journald is not running yet");
+        let journald = UnixDatagram::bind(&path).expect("the path is free");
+        journal.send(Level::WARN, b"a\nb\n").expect("send the line");
+        let mut entry = [0; 128];
+        let length = journald.recv(&mut entry).expect("receive the entry");
+        let expected = b"PRIORITY=4\nSYSLOG_IDENTIFIER=etcd\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\n";
+        assert_eq!(&entry[..length], expected);
     }
 }

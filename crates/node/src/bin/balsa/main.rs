@@ -44,6 +44,13 @@ fn main() -> ExitCode {
     if line.next_if(|word| word == "restore").is_some() {
         return restore(line);
     }
+    if let Some(command) = line.next_if(|word| word == "grpc-proxy" || word == "gateway") {
+        let message = format!(
+            "{command} is not part of Balsa: run `etcd {command}` from an etcd release, which \
+             works in front of Balsa (docs/operations/clients.md)"
+        );
+        return reject(&message, EXIT_USAGE);
+    }
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match flags::read(line, environment) {

@@ -222,6 +222,10 @@ async fn start(
     if let Some(tls) = peer_tls {
         builder = builder.peer_tls(tls);
     }
+    if let Some(address) = settings.peer_local_address {
+        tracing::info!(%address, "setting member local address");
+        builder = builder.peer_local_address(address);
+    }
     for (address, encryption) in &settings.listen_peer {
         builder = builder.listen_peer_with(address.clone(), *encryption);
     }

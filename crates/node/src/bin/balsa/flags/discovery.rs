@@ -1,5 +1,8 @@
 //! The flags for cluster discovery.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use balsa::TlsConfig;
 use balsa::api::DiscoveryService;
 use raft_net::PeerAddress;
@@ -11,6 +14,10 @@ use super::values::Values;
 
 /// The flags that define the initial members. At most one may be set.
 const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
+
+/// The error for a v2 discovery URL. Ignoring it would bootstrap a different cluster.
+const NO_V2_DISCOVERY: &str = "v2 discovery (--discovery) is removed, as in etcd 3.7; use \
+                               --discovery-endpoints and --discovery-token";
 
 /// Where a node with an empty data directory finds the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +32,9 @@ impl Discovery {
     /// Reads and validates the flags. `None` without discovery. The error messages are etcd's.
     pub fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
         let is_set = |name| !values.text(name).is_empty();
-        let why = if SOURCES.into_iter().filter(|name| is_set(*name)).count() > 1 {
+        let why = if is_set("discovery") {
+            NO_V2_DISCOVERY
+        } else if SOURCES.into_iter().filter(|name| is_set(*name)).count() > 1 {
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
              \"discovery-endpoints\" or \"discovery-srv\""
         } else if is_set("discovery-token") != is_set("discovery-endpoints") {
@@ -66,8 +75,9 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
         (user, "") => user.split_once(':'),
         both => Some(both),
     };
+    // 0 selects the default.
     let limit = |name| match values.time(name)? {
-        time if time.is_zero() => Err(FlagError::invalid(name, "0", "it must be greater than 0")),
+        Duration::ZERO => Values::new(BTreeMap::new()).time(name),
         time => Ok(time),
     };
     let service = DiscoveryService {

@@ -1,20 +1,46 @@
 //! The configuration file: YAML with the flags' names as keys.
 //!
-//! It is read as in etcd, so that etcd's files work here: a key without a value is ignored, the
-//! last of duplicate keys wins, and unknown keys are ignored. The last two cases cause warnings.
+//! It is read as in etcd, so that etcd's files work here: only the first document counts, the case
+//! of keys does not matter, a key without a value is ignored, the last of duplicate keys wins, and
+//! unknown keys are ignored. The last two cases cause warnings. An unknown key is an error only if
+//! it may be a mistyped protection that the node would otherwise lack.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
-use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess as _,
+    Visitor,
+};
 
 use super::args::FlagError;
-use super::table::{FLAGS, Kind, find};
+use super::table::{FLAGS, Kind, Role, find};
 
-/// The TLS sections, each with the name of its port.
-const SECTIONS: [(&str, &str); 2] =
-    [("client-transport-security", "client"), ("peer-transport-security", "peer")];
+/// The sections for the TLS settings of clients and of peers.
+const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
+
+/// The keys of the TLS sections, each with its flag for clients and for peers.
+const TLS_KEYS: [(&str, [&str; 2]); 11] = [
+    ("cert-file", ["cert-file", "peer-cert-file"]),
+    ("key-file", ["key-file", "peer-key-file"]),
+    ("client-cert-file", ["client-cert-file", "peer-client-cert-file"]),
+    ("client-key-file", ["client-key-file", "peer-client-key-file"]),
+    ("client-cert-auth", ["client-cert-auth", "peer-client-cert-auth"]),
+    ("trusted-ca-file", TRUSTED_CA),
+    ("auto-tls", ["auto-tls", "peer-auto-tls"]),
+    ("crl-file", ["client-crl-file", "peer-crl-file"]),
+    ("allowed-cn", ["client-cert-allowed-cn", "peer-cert-allowed-cn"]),
+    ("allowed-hostname", ["client-cert-allowed-hostname", "peer-cert-allowed-hostname"]),
+    // The addresses of clients are never checked.
+    ("skip-client-san-verification", ["", "peer-skip-client-san-verification"]),
+];
+
+/// The flags that make a port require certificates.
+const TRUSTED_CA: [&str; 2] = ["trusted-ca-file", "peer-trusted-ca-file"];
+
+/// A key with one of these words is probably meant to restrict who may connect.
+const AUTHENTICATION_WORDS: [&str; 6] = ["allowed", "auth", "ca", "cacert", "crl", "trusted"];
 
 /// The section for a discovery service.
 const DISCOVERY_SECTION: &str = "discovery-config";
@@ -25,57 +51,86 @@ type Flags = BTreeMap<&'static str, String>;
 /// Reads the flags in a file.
 pub fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError> {
     let at = path.display();
-    let text = std::fs::read_to_string(path)
+    let bytes = std::fs::read(path)
         .map_err(|error| FlagError::Invalid(format!("cannot read {at}: {error}")))?;
     let mut file_warnings = Vec::new();
-    let flags = parse(&text, &mut file_warnings);
+    let flags = decode(&bytes).and_then(|text| parse(&text, &mut file_warnings));
     warnings.extend(file_warnings.into_iter().map(|warning| format!("{at}: {warning}")));
     flags.map_err(|why| FlagError::Invalid(format!("{at}: {why}")))
 }
 
+/// Decodes UTF-8, or UTF-16 after a byte order mark. The mark is removed.
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8(text.to_vec()).ok(),
+    };
+    text.ok_or_else(|| "it is neither UTF-8 nor UTF-16".to_owned())
+}
+
 fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
-    let file: Yaml = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
-    let keys = file.keys().ok_or("it must be a mapping")?;
+    let mut documents = serde_yaml_ng::Deserializer::from_str(text).map(Yaml::deserialize);
+    let file = documents.next().unwrap_or(Ok(Yaml::Nothing)).map_err(|error| error.to_string())?;
+    if documents.next().is_some_and(|second| !matches!(second, Ok(Yaml::Nothing))) {
+        warnings.push("only the first YAML document is used".to_owned());
+    }
     let mut flags = Flags::new();
-    for (key, value) in last_of_each(keys, warnings) {
-        if let Some(&(_, port)) = SECTIONS.iter().find(|(name, _)| *name == key) {
-            let keys = value.keys().ok_or_else(|| format!("{key} must be a mapping"))?;
-            for (inner, value) in last_of_each(keys, warnings) {
-                let flag = match (port, inner.as_str()) {
-                    (_, "allowed-cn" | "allowed-hostname") => format!("{port}-cert-{inner}"),
-                    // Client addresses are never checked.
-                    ("client", "skip-client-san-verification") => continue,
-                    ("peer", _) | (_, "crl-file") => format!("{port}-{inner}"),
-                    _ => inner.clone(),
-                };
-                // A mistyped key could leave the port unprotected.
-                if !add(&flag, &value, &mut flags)? && value.is_set() {
-                    return Err(format!("{key}: the key {inner} is not known"));
+    // The unknown keys in the TLS sections, each with the index of its section.
+    let mut unknown_tls = Vec::new();
+    let mut unknown_discovery = Vec::new();
+    for (key, value) in file.entries("it", warnings)? {
+        if let Some(port) = TLS_SECTIONS.iter().position(|section| *section == key) {
+            for (inner, value) in value.entries(&key, warnings)? {
+                match TLS_KEYS.iter().find(|(known, _)| *known == inner) {
+                    Some((_, names)) => drop(add(names[port], &value, &mut flags)?),
+                    None if value.is_set() => unknown_tls.push((port, inner)),
+                    None => {}
                 }
             }
         } else if key == DISCOVERY_SECTION {
-            add_discovery(&key, value, &mut flags, warnings)?;
+            unknown_discovery = add_discovery(&key, value, &mut flags, warnings)?;
         } else if !add(&key, &value, &mut flags)? && value.is_set() {
             warnings.push(format!("the key {key} is not known and has no effect"));
         }
     }
-    // In a file, `listen-client-urls` may be set without `advertise-client-urls`. On the command
-    // line this is an error.
-    let advertised = find(FLAGS, "advertise-client-urls").expect("the flag is in the table");
-    if flags.contains_key("listen-client-urls") && !flags.contains_key(advertised.name) {
-        let (name, default) = (advertised.name, advertised.default);
-        warnings.push(format!("without {name} clients get the address {default}"));
-        flags.insert(name, default.to_owned());
+    for (port, key) in unknown_tls {
+        let unknown = format!("{}: the key {key} is not known", TLS_SECTIONS[port]);
+        if !flags.contains_key(TRUSTED_CA[port])
+            && key.split(['-', '_']).any(|word| AUTHENTICATION_WORDS.contains(&word))
+        {
+            return Err(format!(
+                "{unknown}, and without trusted-ca-file anyone can connect: set trusted-ca-file, \
+                 or remove {key}"
+            ));
+        }
+        warnings.push(format!("{unknown} and has no effect"));
+    }
+    for key in unknown_discovery {
+        let unknown = format!("{DISCOVERY_SECTION}: the key {key} is not known");
+        // Without discovery, the node would bootstrap a cluster of its own.
+        if !flags.contains_key("discovery-endpoints") {
+            return Err(format!("{unknown}, and the endpoints are missing"));
+        }
+        warnings.push(format!("{unknown} and has no effect"));
     }
     Ok(flags)
 }
 
 /// Adds the flag of a key; `false` if there is no such flag.
 fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
-    let Some(flag) = find(FLAGS, key).filter(|flag| flag.name != "config-file") else {
+    let is_key = |name| !matches!(name, "config-file" | "version");
+    let Some(flag) = find(FLAGS, key).filter(|flag| is_key(flag.name)) else {
         return Ok(false);
     };
-    let text = value.text(flag.kind).ok_or_else(|| {
+    // The value of a flag without effect is only compared with the default.
+    let any = || (!matches!(flag.role, Role::Implemented(_))).then(|| format!("{value:?}"));
+    let text = value.text(flag.kind).or_else(any).ok_or_else(|| {
         format!("{key}: the value must be a string, a number, a boolean or a list of these")
     })?;
     if !text.is_empty() {
@@ -84,18 +139,19 @@ fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Adds the flags in the section for a discovery service, or in a section within it.
+/// Adds the flags in the section for a discovery service, or in a section within it. Returns the
+/// unknown keys.
 fn add_discovery(
     section: &str,
     value: Yaml,
     flags: &mut Flags,
     warnings: &mut Vec<String>,
-) -> Result<(), String> {
-    let keys = value.keys().ok_or_else(|| format!("{section} must be a mapping"))?;
-    for (key, value) in last_of_each(keys, warnings) {
+) -> Result<Vec<String>, String> {
+    let mut unknown = Vec::new();
+    for (key, value) in value.entries(section, warnings)? {
         let name = match (section, key.as_str()) {
             (DISCOVERY_SECTION, "client") | ("client", "secure" | "auth") => {
-                add_discovery(&key, value, flags, warnings)?;
+                unknown.extend(add_discovery(&key, value, flags, warnings)?);
                 continue;
             }
             ("auth", "username") => "user",
@@ -103,26 +159,11 @@ fn add_discovery(
             ("auth", "token") => "auth-token",
             (_, name) => name,
         };
-        // With a mistyped key, the node could bootstrap a different cluster.
         if !add(&format!("discovery-{name}"), &value, flags)? && value.is_set() {
-            return Err(format!("{DISCOVERY_SECTION}: the key {key} is not known"));
+            unknown.push(key);
         }
     }
-    Ok(())
-}
-
-fn last_of_each(keys: Vec<(String, Yaml)>, warnings: &mut Vec<String>) -> Vec<(String, Yaml)> {
-    let mut last: Vec<(String, Yaml)> = Vec::new();
-    for (key, value) in keys {
-        match last.iter_mut().find(|(known, _)| *known == key) {
-            Some(entry) => {
-                entry.1 = value;
-                warnings.push(format!("the key {key} appears twice; the last one is used"));
-            }
-            None => last.push((key, value)),
-        }
-    }
-    last
+    Ok(unknown)
 }
 
 /// A value in the file. Unlike [`serde_yaml_ng::Value`], it allows duplicate keys.
@@ -136,13 +177,36 @@ enum Yaml {
 }
 
 impl Yaml {
-    /// The keys with their values; `None` for other kinds of values.
-    fn keys(self) -> Option<Vec<(String, Yaml)>> {
-        match self {
-            Yaml::Nothing => Some(Vec::new()),
-            Yaml::Keys(keys) => Some(keys),
-            Yaml::Text(_) | Yaml::Number(_) | Yaml::List(_) => None,
+    /// The entries of the mapping called `name`, each key once and in lower case.
+    ///
+    /// A merge key (`<<`) adds the entries of other mappings. As in etcd's YAML library, they
+    /// replace the entries before it, and the first of several merged mappings wins.
+    fn entries(
+        self,
+        name: &str,
+        warnings: &mut Vec<String>,
+    ) -> Result<BTreeMap<String, Yaml>, String> {
+        let keys = match self {
+            Yaml::Nothing => Vec::new(),
+            Yaml::Keys(keys) => keys,
+            _ => return Err(format!("{name} must be a mapping")),
+        };
+        let (mut entries, mut seen) = (BTreeMap::new(), BTreeSet::new());
+        for (key, value) in keys {
+            let key = key.to_ascii_lowercase();
+            if key == "<<" {
+                let merged = if let Yaml::List(mappings) = value { mappings } else { vec![value] };
+                for mapping in merged.into_iter().rev() {
+                    entries.extend(mapping.entries("the value of <<", warnings)?);
+                }
+                continue;
+            }
+            if !seen.insert(key.clone()) {
+                warnings.push(format!("the key {key} appears twice; the last one is used"));
+            }
+            entries.insert(key, value);
         }
+        Ok(entries)
     }
 
     /// Whether the value has any effect.
@@ -219,12 +283,21 @@ impl<'de> Visitor<'de> for YamlVisitor {
         Ok(Yaml::Number(value.to_string()))
     }
 
+    fn visit_u128<E>(self, value: u128) -> Result<Yaml, E> {
+        Ok(Yaml::Number(value.to_string()))
+    }
+
     fn visit_f64<E>(self, value: f64) -> Result<Yaml, E> {
         Ok(Yaml::Number(value.to_string()))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Yaml, E> {
         Ok(Yaml::Text(value.to_owned()))
+    }
+
+    /// A value with a tag, such as `!secret`. The tag is ignored.
+    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Yaml, A::Error> {
+        tagged.variant::<IgnoredAny>()?.1.newtype_variant()
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Yaml, A::Error> {
@@ -353,14 +426,50 @@ peer-transport-security:
     }
 
     #[test]
-    fn the_advertised_client_urls_may_be_missing() {
-        let (found, warnings) = parsed("listen-client-urls: http://10.0.0.1:2379");
-        let expected = [
-            ("listen-client-urls", "http://10.0.0.1:2379"),
-            ("advertise-client-urls", "http://localhost:2379"),
-        ];
-        assert_eq!(found, flags(&expected));
-        assert_eq!(warnings.len(), 1);
+    fn unknown_keys_in_sections_cause_warnings_if_no_protection_is_missing() {
+        let text = "\
+client-transport-security: {name: a}
+peer-transport-security: {ca-file: a, peer-client-cert-auth: true, trusted-ca-file: b}
+discovery-config: {client: {endpoints: [c], secure: {server-name: d}}}
+version: 3
+";
+        let (found, warnings) = parsed(text);
+        assert_eq!(found, flags(&[("peer-trusted-ca-file", "b"), ("discovery-endpoints", "c")]));
+        let keys = ["version", "name", "ca-file", "peer-client-cert-auth", "server-name"];
+        assert_eq!(warnings.len(), keys.len(), "{warnings:?}");
+        for (warning, key) in warnings.iter().zip(keys) {
+            assert!(warning.ends_with(&format!("key {key} is not known and has no effect")));
+        }
+    }
+
+    #[test]
+    fn all_yaml_that_etcd_reads_is_accepted() {
+        for (text, warnings) in [
+            ("name: a\n---\n", 0),
+            ("---\nname: a\n...\n", 0),
+            ("name: a\n---\nname: b\n", 1),
+            ("name: a\n---\n[\n", 1),
+            ("Name: a\r\n", 0),
+            ("name: !custom a", 0),
+            ("<<: {name: a}", 0),
+            ("<<: {name: b}\nname: a", 0),
+            ("name: b\n<<: {name: a}", 0),
+            ("<<: [{name: a}, {name: b}]", 0),
+            ("base: &base {<<: {name: a}}\n<<: *base", 1),
+        ] {
+            let (found, logged) = parsed(text);
+            assert_eq!((found, logged.len()), (flags(&[("name", "a")]), warnings), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding() {
+        let text = "\u{feff}name: é";
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+        for bytes in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            assert_eq!(decode(&bytes).as_deref(), Ok("name: é"));
+            assert!(decode(&bytes[..bytes.len() - 1]).is_err());
+        }
     }
 
     #[test]
@@ -370,6 +479,13 @@ peer-transport-security:
             ("name: {a: b}", "name: the value must be a string"),
             ("client-transport-security: a", "must be a mapping"),
             ("client-transport-security: {ca-file: a}", "the key ca-file is not known"),
+            ("peer-transport-security: {peer-client-cert-auth: true}", "anyone can connect"),
+            (
+                "{client-transport-security: {trusted-ca-file: a}, \
+                 peer-transport-security: {ca-file: a}}",
+                "peer-transport-security: the key ca-file",
+            ),
+            ("<<: a", "the value of << must be a mapping"),
             ("discovery-config: {endpoint: a}", "the key endpoint is not known"),
             ("discovery-config: {client: {auth: {token: a}}}", "the key token is not known"),
             ("a: [", ""),

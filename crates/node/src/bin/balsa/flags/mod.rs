@@ -3,9 +3,8 @@
 //! A command-line flag overrides the environment (`ETCD_NAME` for `--name`). A configuration file
 //! replaces both.
 //!
-//! There are three kinds of flags. Some are implemented. Some have no effect but are harmless, and
-//! are accepted with a warning. Some promise a protection that is not implemented, and are rejected
-//! so that nobody relies on it.
+//! Settings that etcd starts with are rejected only if going on would leave data or a port
+//! unprotected. All others are accepted, with a warning if they have no effect or are adjusted.
 
 mod args;
 mod dev;
@@ -47,8 +46,14 @@ pub fn read(
     }
     let mut warnings = line.warnings;
     let from_environment = parse_environment(environment, &mut warnings);
-    let given: BTreeMap<&'static str, String> =
-        from_environment.into_iter().chain(line.flags).collect();
+    let mut given: BTreeMap<&'static str, String> = BTreeMap::new();
+    for (name, value) in from_environment.into_iter().chain(line.flags) {
+        match given.get_mut(name) {
+            // As in etcd, this flag adds to its earlier values.
+            Some(gates) if name == "feature-gates" => *gates = format!("{gates},{value}"),
+            _ => drop(given.insert(name, value)),
+        }
+    }
     let mut values = Values::new(given);
     if values.switch("version")? {
         return Ok(Task::Version);
@@ -59,7 +64,7 @@ pub fn read(
         values = Values::new(file::read(Path::new(&path), &mut warnings)?);
     }
     values.check(&mut warnings)?;
-    let settings = Settings::new(&values)?;
+    let settings = Settings::new(&values, &mut warnings)?;
     Ok(Task::Serve(Box::new(settings), warnings))
 }
 
@@ -233,5 +238,80 @@ tls-max-version: 'TLS1.3'
         let environment = [("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2")];
         let (settings, warnings) = served("", &environment);
         assert_eq!((settings.change_policy.max_learners, warnings), (2, vec![]));
+    }
+
+    #[test]
+    fn empty_values_select_the_defaults() {
+        let defaults = served("", &[]);
+        for flag in table::FLAGS.iter().filter(|flag| flag.kind == table::Kind::Text) {
+            let found = served(&format!("--{}=", flag.name), &[]);
+            assert_eq!(found == defaults, flag.name != "initial-cluster-token", "{}", flag.name);
+        }
+        assert!(task("--client-cert-auth=", &[]).is_err(), "it may have been meant as true");
+    }
+
+    #[test]
+    fn other_spellings_that_etcd_accepts_mean_the_same() {
+        for (line, same_as) in [
+            ("--log-level=WARN", "--log-level=warn"),
+            ("--log-level=warning", "--log-level=warn"),
+            ("--snapshot-count=0", ""),
+            ("--quota-backend-bytes=0x1000", "--quota-backend-bytes=4096"),
+            ("--grpc-keepalive-interval=-1s", "--grpc-keepalive-interval=0"),
+            ("--name=a --initial-cluster=default=http://localhost:2380", "--name=a"),
+            (
+                "--listen-peer-urls=http://0.0.0.0:1,http://[::]:1",
+                "--listen-peer-urls=http://[::]:1",
+            ),
+            (
+                "--feature-gates=CompactHashCheck=true --feature-gates=InitialCorruptCheck=true",
+                "--feature-gates=AllAlpha=true,SetMemberLocalAddr=false",
+            ),
+        ] {
+            assert_eq!(served(line, &[]), served(same_as, &[]), "{line}");
+        }
+    }
+
+    #[test]
+    fn values_that_cannot_be_honoured_are_adjusted_with_a_warning() {
+        for (line, same_as, warning) in [
+            ("--max-request-bytes=104857600", "--max-request-bytes=33554432", "using 33554432"),
+            ("--metrics=all", "", "using basic"),
+            ("--backend-batch-limit=-1", "", "has no effect"),
+            ("--force --name=a", "--name=a", "--force has no effect"),
+            ("-v=2", "", "--v has no effect"),
+            ("--cert-file=a", "", "no client URL uses TLS"),
+            ("--auto-compaction-mode=revision --auto-compaction-retention=1h", "", "is off"),
+            ("--enable-distributed-tracing --distributed-tracing-address=a/b", "", "is off"),
+            ("--feature-gates=SetMemberLocalAddr=true", "", "no suitable address"),
+            (
+                "--listen-client-urls=http://127.0.0.1:1 --advertise-client-urls=",
+                "--listen-client-urls=http://127.0.0.1:1",
+                "clients get the address http://localhost:2379",
+            ),
+            (
+                "--peer-auto-tls --self-signed-cert-validity=0",
+                "--peer-auto-tls",
+                "out of range; using 1",
+            ),
+        ] {
+            let (settings, warnings) = served(line, &[]);
+            assert_eq!(settings, served(same_as, &[]).0, "{line}");
+            assert!(
+                matches!(&warnings[..], [one] if one.contains(warning)),
+                "{line}: {warnings:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_local_address_is_the_first_advertised_one_that_peers_can_reach() {
+        let urls =
+            "http://0.0.0.0:1,http://127.0.0.1:1,http://a:1,https://10.0.0.1:1,https://[fd00::1]:1";
+        let line = format!("--name=a --initial-advertise-peer-urls={urls}");
+        assert_eq!(served(&line, &[]).0.peer_local_address, None);
+        let (settings, warnings) =
+            served(&format!("{line} --feature-gates=SetMemberLocalAddr=true"), &[]);
+        assert_eq!((settings.peer_local_address, warnings), (Some([10, 0, 0, 1].into()), vec![]));
     }
 }

@@ -1,10 +1,12 @@
 //! The settings of a node, read from the flags and validated.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use balsa::api::{Collector, ConsoleMode, Jwt, Thresholds};
+use balsa::replica::directory;
 use balsa::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     FORMAT_VERSION, ListenAddress, MemoryLimit,
@@ -48,6 +50,8 @@ pub struct Settings {
     pub client_tls: Option<PortTls>,
     /// TLS between the members.
     pub peer_tls: Option<PortTls>,
+    /// The source address of connections to peers; `None` lets the system choose.
+    pub peer_local_address: Option<IpAddr>,
     /// The client URLs advertised in the member list.
     pub client_urls: Vec<String>,
     /// The URLs at which peers reach this node.
@@ -174,12 +178,9 @@ pub enum LogFormat {
 }
 
 impl Settings {
-    /// Reads and validates the flags.
-    pub fn new(values: &Values) -> Result<Settings, FlagError> {
+    /// Reads and validates the flags, and adds a warning for each value that is adjusted.
+    pub fn new(values: &Values, warnings: &mut Vec<String>) -> Result<Settings, FlagError> {
         let name = values.text("name").to_owned();
-        if name.is_empty() {
-            return Err(FlagError::invalid("name", "", "a name is required"));
-        }
         let advertised = values.urls("initial-advertise-peer-urls")?;
         if advertised.is_empty() {
             return Err(empty("initial-advertise-peer-urls"));
@@ -189,7 +190,17 @@ impl Settings {
             "" => (format!("{name}.balsa"), Some(PathBuf::from(format!("{name}.etcd")))),
             directory => (directory.to_owned(), None),
         };
-        let discovery = Discovery::read(values)?;
+        let mut given: BTreeSet<_> =
+            NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect();
+        let (discovery, initial_members) = match bootstrap(values, &name, &advertised) {
+            // If the directory cannot be read, the start fails either way.
+            Err(error) if directory::has_started(Path::new(&data_dir)).unwrap_or(false) => {
+                warnings.push(format!("ignored, since {data_dir} lists the members: {error}"));
+                given.remove("initial-cluster");
+                (None, vec![InitialMember::new(name.clone(), &advertised)])
+            }
+            found => found?,
+        };
         Ok(Settings {
             data_dir: PathBuf::from(data_dir),
             etcd_data_dir,
@@ -197,17 +208,15 @@ impl Settings {
             listen_client: addresses(values, "listen-client-urls")?,
             listen_http: addresses(values, "listen-client-http-urls")?,
             listen_metrics: addresses(values, "listen-metrics-urls")?,
-            client_tls: tls::CLIENT.read(values)?,
-            peer_tls: tls::PEER.read(values)?,
-            client_urls: client_urls(values)?,
+            client_tls: tls::CLIENT.read(values, warnings)?,
+            peer_tls: tls::PEER.read(values, warnings)?,
+            peer_local_address: peer_local_address(values, &advertised, warnings)?,
+            client_urls: client_urls(values, warnings)?,
             advertised: advertised.iter().map(Url::to_string).collect(),
-            initial_members: match discovery {
-                Some(_) => vec![InitialMember::new(name.clone(), &advertised)],
-                None => initial_members(values, &name, &advertised)?,
-            },
+            initial_members,
             discovery,
             token: values.text("initial-cluster-token").to_owned(),
-            given: NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect(),
+            given,
             cluster_state: values.choose(
                 "initial-cluster-state",
                 &[("new", ClusterState::New), ("existing", ClusterState::Existing)],
@@ -222,7 +231,7 @@ impl Settings {
             snapshot_count: snapshot_count(values)?,
             catch_up_log_bytes: values.number("catch-up-log-bytes")?,
             quota: quota(values)?,
-            auto_compaction: auto_compaction(values)?,
+            auto_compaction: auto_compaction(values, warnings)?,
             corruption_checks: corruption_checks(values)?,
             disk_reserve: match values.text("disk-reserve-bytes") {
                 "auto" => DiskReserve::Auto,
@@ -231,7 +240,11 @@ impl Settings {
             memory_limit: memory_limit(values)?,
             slow_requests: slow_requests(values)?,
             txn_ops: values.number("max-txn-ops")?,
-            request_bytes: values.number_up_to("max-request-bytes", MAX_COMMAND_BYTES as u64)?,
+            request_bytes: values.clamped(
+                "max-request-bytes",
+                0..=MAX_COMMAND_BYTES as u64,
+                warnings,
+            )? as usize,
             concurrent_streams: values
                 .number_up_to("max-concurrent-streams", u64::from(u32::MAX))?,
             watch_progress_interval: watch_progress_interval(values)?,
@@ -239,8 +252,12 @@ impl Settings {
             keepalive_timeout: values.time("grpc-keepalive-timeout")?,
             keepalive_min_time: values.time("grpc-keepalive-min-time")?,
             extensive_metrics: values
-                .choose("metrics", &[("basic", false), ("extensive", true)])?,
-            traces: traces(values)?,
+                .choose("metrics", &[("basic", false), ("extensive", true)])
+                .unwrap_or_else(|error| {
+                    warnings.push(format!("{error}; using basic"));
+                    false
+                }),
+            traces: traces(values, warnings)?,
             pushed_metrics: pushed_metrics(values)?,
             has_gateway: values.switch("enable-grpc-gateway")?,
             console: match (values.switch("enable-console")?, values.switch("console-read-only")?) {
@@ -251,7 +268,7 @@ impl Settings {
             allowed_hosts: allowed_hosts(values),
             allowed_origins: allowed_origins(values)?,
             auth: auth(values)?,
-            jwt: jwt(values)?,
+            jwt: jwt(values, warnings)?,
             has_cert_users: values.switch("client-cert-auth")?,
             audit_log: Some(values.text("audit-log-path"))
                 .filter(|path| !path.is_empty())
@@ -284,12 +301,17 @@ fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
     })
 }
 
-fn traces(values: &Values) -> Result<Option<(Collector, u32)>, FlagError> {
+fn traces(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<(Collector, u32)>, FlagError> {
     if !values.switch("enable-distributed-tracing")? {
         return Ok(None);
     }
     let per_million = values.number_up_to("distributed-tracing-sampling-rate", 1_000_000)?;
-    Ok(Some((collector(values, "distributed-tracing-address")?, per_million)))
+    let collector = collector(values, "distributed-tracing-address")
+        .inspect_err(|error| warnings.push(format!("{error}; tracing is off")));
+    Ok(collector.ok().map(|collector| (collector, per_million)))
 }
 
 fn pushed_metrics(values: &Values) -> Result<Option<(Collector, Duration)>, FlagError> {
@@ -350,14 +372,35 @@ fn peer_addresses(values: &Values) -> Result<Sockets, FlagError> {
     if addresses.is_empty() { Err(empty("listen-peer-urls")) } else { Ok(addresses) }
 }
 
-/// An address that is listed both with and without TLS is one socket, which serves both.
+/// With the feature `SetMemberLocalAddr`, the first advertised IP address that is neither loopback
+/// nor unspecified.
+fn peer_local_address(
+    values: &Values,
+    advertised: &[Url],
+    warnings: &mut Vec<String>,
+) -> Result<Option<IpAddr>, FlagError> {
+    if values.alpha_feature("SetMemberLocalAddr")? != Some(true) {
+        return Ok(None);
+    }
+    let mut addresses = advertised.iter().filter_map(Url::ip);
+    let found = addresses.find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    if found.is_none() {
+        let why = "--initial-advertise-peer-urls has no suitable address";
+        warnings.push(format!("--feature-gates SetMemberLocalAddr has no effect: {why}"));
+    }
+    Ok(found)
+}
+
+/// An address that is listed twice is one socket. If it is listed both with and without TLS, the
+/// socket serves both.
 fn addresses(values: &Values, name: &'static str) -> Result<Sockets, FlagError> {
     let mut sockets = Sockets::new();
     for url in values.urls(name)? {
         let address =
             url.bind_address().map_err(|why| FlagError::invalid(name, values.text(name), why))?;
         let encryption = if url.is_tls { Encryption::Required } else { Encryption::Off };
-        match sockets.iter_mut().find(|known| known.0 == address && known.1 != encryption) {
+        match sockets.iter_mut().find(|known| known.0 == address) {
+            Some((_, known)) if *known == encryption => {}
             Some((_, known)) => *known = Encryption::Optional,
             None => sockets.push((address, encryption)),
         }
@@ -365,29 +408,25 @@ fn addresses(values: &Values, name: &'static str) -> Result<Sockets, FlagError> 
     Ok(sockets)
 }
 
-/// The advertised client URLs. They are required if the listen addresses are set, since a node
-/// cannot know how others reach it.
-fn client_urls(values: &Values) -> Result<Vec<String>, FlagError> {
-    if values.text("listen-client-urls").is_empty() {
+/// The advertised client URLs. They should be set if the listen addresses are, since a node cannot
+/// know how others reach it.
+fn client_urls(values: &Values, warnings: &mut Vec<String>) -> Result<Vec<String>, FlagError> {
+    if values.urls("listen-client-urls")?.is_empty() {
         return Err(empty("listen-client-urls"));
     }
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
-        return Err(FlagError::Invalid(
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly"
-                .to_owned(),
-        ));
+        let default = values.text("advertise-client-urls");
+        warnings.push(format!("without --advertise-client-urls clients get the address {default}"));
     }
     Ok(values.urls("advertise-client-urls")?.iter().map(Url::to_string).collect())
 }
 
+/// As in etcd, 0 means the default.
 fn snapshot_count(values: &Values) -> Result<Option<u64>, FlagError> {
     if !values.is_given("snapshot-count") {
         return Ok(None);
     }
-    match values.number("snapshot-count")? {
-        0 => Err(FlagError::invalid("snapshot-count", "0", "it must be greater than 0")),
-        count => Ok(Some(count)),
-    }
+    Ok(Some(values.number("snapshot-count")?).filter(|count| *count > 0))
 }
 
 /// As in etcd, 0 is the default and a negative number means no limit. Here the default also means
@@ -432,31 +471,36 @@ fn slow_requests(values: &Values) -> Result<Thresholds, FlagError> {
     })
 }
 
-/// As in etcd, a plain number means hours or revisions, and 0 keeps everything. With revisions a
-/// duration is rejected; etcd converts it to a number of nanoseconds.
-fn auto_compaction(values: &Values) -> Result<Option<AutoCompaction>, FlagError> {
+/// As in etcd, a plain number means hours or revisions, and 0 keeps everything. So does a
+/// duration with revisions: etcd keeps one revision for each of its nanoseconds.
+fn auto_compaction(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<AutoCompaction>, FlagError> {
     let name = "auto-compaction-retention";
     let is_by_time =
         values.choose("auto-compaction-mode", &[("periodic", true), ("revision", false)])?;
     let retention = values.text(name);
     let period = match retention.parse() {
-        _ if retention.is_empty() => return Ok(None),
         Ok(0) => return Ok(None),
         Ok(hours) if is_by_time => Duration::from_secs(u64::saturating_mul(hours, 60 * 60)),
         Ok(revisions) => return Ok(Some(AutoCompaction::Revision(revisions))),
         Err(_) if is_by_time => values.time(name)?,
         Err(_) => {
-            let why = "with --auto-compaction-mode revision it is a number of revisions";
-            return Err(FlagError::invalid(name, retention, why));
+            values.time(name)?;
+            warnings.push(format!(
+                "--{name} {retention} is not a number of revisions, as --auto-compaction-mode \
+                 revision requires; automatic compaction is off"
+            ));
+            return Ok(None);
         }
     };
     Ok(Some(AutoCompaction::Periodic(period)).filter(|_| !period.is_zero()))
 }
 
 fn corruption_checks(values: &Values) -> Result<CorruptionChecks, FlagError> {
-    let gates = values.feature_gates()?;
-    let is_on = |feature, older_flag| match gates.get(feature) {
-        Some(is_on) => Ok(*is_on),
+    let is_on = |feature, older_flag| match values.alpha_feature(feature)? {
+        Some(is_on) => Ok(is_on),
         None => values.switch(older_flag),
     };
     let name = "compact-hash-check-time";
@@ -506,7 +550,7 @@ fn auth(values: &Values) -> Result<AuthSettings, FlagError> {
 }
 
 /// Reads `--auth-token`, and the keys that it names. `None` for simple tokens.
-fn jwt(values: &Values) -> Result<Option<Jwt>, FlagError> {
+fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagError> {
     let text = values.text("auth-token");
     let invalid = |why: String| FlagError::invalid("auth-token", text, why);
     let mut parts = text.split(',');
@@ -522,13 +566,17 @@ fn jwt(values: &Values) -> Result<Option<Jwt>, FlagError> {
             Some(("priv-key", value)) => (&mut private, value),
             Some(("pub-key", value)) => (&mut public, value),
             Some(("ttl", value)) => (&mut ttl, value),
-            _ => {
+            Some((option, _)) => {
+                warnings.push(format!("--auth-token: the option {option} is not known"));
+                continue;
+            }
+            None => {
                 return Err(invalid(format!(
                     "{part:?} is not sign-method=, priv-key=, pub-key= or ttl="
                 )));
             }
         };
-        if option.replace(value).is_some() {
+        if !value.is_empty() && option.replace(value).is_some() {
             return Err(invalid(format!("{part:?} repeats an option")));
         }
     }
@@ -546,6 +594,7 @@ fn log_level(values: &Values) -> Result<tracing::level_filters::LevelFilter, Fla
         ("debug", LevelFilter::DEBUG),
         ("info", LevelFilter::INFO),
         ("warn", LevelFilter::WARN),
+        ("warning", LevelFilter::WARN),
         ("error", LevelFilter::ERROR),
         ("dpanic", LevelFilter::ERROR),
         ("panic", LevelFilter::ERROR),
@@ -556,6 +605,18 @@ fn log_level(values: &Values) -> Result<tracing::level_filters::LevelFilter, Fla
 
 fn empty(name: &str) -> FlagError {
     FlagError::invalid(name, "", "a URL is required")
+}
+
+/// Reads the flags that say how a node with an empty data directory finds its cluster.
+fn bootstrap(
+    values: &Values,
+    name: &str,
+    advertised: &[Url],
+) -> Result<(Option<Discovery>, Vec<InitialMember>), FlagError> {
+    Ok(match Discovery::read(values)? {
+        None => (None, initial_members(values, name, advertised)?),
+        discovery => (discovery, vec![InitialMember::new(name.to_owned(), advertised)]),
+    })
 }
 
 /// Parses the members in `--initial-cluster`: `name=url,name=url`. A member with several URLs
@@ -600,14 +661,15 @@ pub fn initial_members(
     }
 }
 
-/// A single-member cluster. Setting the URLs but no name is an error: it suggests a larger cluster
-/// whose members are missing.
+/// A single-member cluster. Other URLs than the default without a name are an error: they suggest
+/// a larger cluster whose members are missing.
 fn single_member(
     values: &Values,
     name: &str,
     advertised: &[Url],
 ) -> Result<Vec<InitialMember>, FlagError> {
-    if values.is_given("initial-advertise-peer-urls") && !values.is_given("name") {
+    let is_default = |url: &Url| url.to_string() == "http://localhost:2380";
+    if !advertised.iter().all(is_default) && !values.is_given("name") {
         return Err(FlagError::Invalid(
             "--initial-advertise-peer-urls is set, but neither --name nor --initial-cluster \
              identifies the member; set --initial-cluster"
@@ -623,7 +685,7 @@ mod tests {
 
     fn settings(given: &[(&'static str, &str)]) -> Result<Settings, FlagError> {
         let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
-        Settings::new(&Values::new(given.collect()))
+        Settings::new(&Values::new(given.collect()), &mut Vec::new())
     }
 
     #[test]
@@ -710,10 +772,8 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected() {
-        let client = "http://127.0.0.1:1";
         for (given, why) in [
-            (&[("name", "")][..], "a name is required"),
-            (&[("heartbeat-interval", "0")], "greater than 0"),
+            (&[("heartbeat-interval", "0")][..], "greater than 0"),
             (&[("heartbeat-interval", "x")], "not a valid integer"),
             (&[("heartbeat-interval", "300")], "5 times"),
             (&[("election-timeout", "60000")], "at most"),
@@ -721,21 +781,18 @@ mod tests {
             (&[("memory-limit", "512")], "at least 128MiB"),
             (&[("memory-limit", "512m")], "not a size"),
             (&[("disk-reserve-bytes", "-1")], "not a valid integer"),
-            (&[("listen-client-urls", client)], "--advertise-client-urls is required"),
-            (&[("listen-client-urls", "")], "a URL is required"),
+            (&[("listen-client-urls", ",")], "a URL is required"),
             (&[("listen-metrics-urls", "https://127.0.0.1:1")], "it needs --cert-file"),
             (&[("initial-cluster-state", "old")], "one of new, existing"),
-            (&[("metrics", "few")], "one of basic, extensive"),
             (&[("log-level", "loud")], "one of debug"),
             (&[("log-format", "xml")], "one of json, console"),
             (&[("auto-compaction-mode", "never")], "one of periodic, revision"),
             (&[("auto-compaction-retention", "-1")], "not a duration"),
             (&[("auto-compaction-retention", "1 day")], "not a duration"),
             (
-                &[("auto-compaction-mode", "revision"), ("auto-compaction-retention", "5m")],
-                "a number of revisions",
+                &[("auto-compaction-mode", "revision"), ("auto-compaction-retention", "x")],
+                "not a duration",
             ),
-            (&[("snapshot-count", "0")], "greater than 0"),
             (&[("compact-hash-check-time", "0s")], "greater than 0"),
             (&[("feature-gates", "InitialCorruptChek=true")], "unrecognized feature gate"),
             (
@@ -788,6 +845,7 @@ mod tests {
         assert_eq!(found[0].peer_urls, ["http://localhost:2380"]);
         let found = members_of(&[("name", "n"), ("initial-advertise-peer-urls", "http://a:1")]);
         assert!(found.is_ok_and(|found| found[0].peer_urls == ["http://a:1"]));
+        assert!(members_of(&[("initial-advertise-peer-urls", "http://localhost:2380")]).is_ok());
     }
 
     #[test]

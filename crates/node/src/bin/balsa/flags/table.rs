@@ -36,17 +36,13 @@ pub enum Role {
     /// It asks for something unimplemented, but ignoring it is harmless. It is accepted, with this
     /// text in a warning.
     Ignored(&'static str),
-    /// It promises a protection, or a way to find the cluster, that is not implemented. Only the
-    /// default is accepted. The text says what is missing.
-    Missing(&'static str),
+    /// It is removed, and ignoring it could bootstrap the wrong cluster. The code that reads its
+    /// replacement rejects it.
+    Removed,
 }
 
 use Kind::{Bool, Number, Text, Time};
-use Role::{Ignored, Implemented, Missing, NoEffect};
-
-/// The error for a v2 discovery URL. Ignoring it would bootstrap a different cluster.
-const NO_V2_DISCOVERY: &str =
-    "v2 discovery is removed, as in etcd 3.7; use --discovery-endpoints and --discovery-token";
+use Role::{Ignored, Implemented, NoEffect, Removed};
 
 /// A flag with any role.
 pub const fn flag(name: &'static str, kind: Kind, default: &'static str, role: Role) -> Flag {
@@ -88,7 +84,7 @@ pub const FLAGS: &[Flag] = &[
         "URLs to serve HTTP on; if set, --listen-client-urls serve only gRPC",
     ),
     implemented("listen-metrics-urls", Text, "", "additional URLs for metrics and health checks"),
-    implemented("snapshot-count", Number, "", "entries between snapshots"),
+    implemented("snapshot-count", Number, "", "entries between snapshots; 0: the default"),
     implemented("heartbeat-interval", Number, "100", "ms between heartbeats"),
     implemented(
         "election-timeout",
@@ -97,12 +93,17 @@ pub const FLAGS: &[Flag] = &[
         "ms without a heartbeat before a follower starts an election",
     ),
     implemented("max-txn-ops", Number, "128", "maximum operations in each branch of a transaction"),
-    implemented("max-request-bytes", Number, "1572864", "maximum request size, in bytes"),
+    implemented(
+        "max-request-bytes",
+        Number,
+        "1572864",
+        "maximum request size, in bytes; at most 32 MiB",
+    ),
     implemented(
         "max-concurrent-streams",
         Number,
         "4294967295",
-        "maximum concurrent requests per connection",
+        "maximum concurrent requests per connection; 0: no limit",
     ),
     implemented(
         "watch-progress-notify-interval",
@@ -206,7 +207,7 @@ pub const FLAGS: &[Flag] = &[
     flag("discovery-keepalive-time", Time, "2s", NoEffect),
     flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
     flag("discovery-fallback", Text, "exit", NoEffect),
-    flag("discovery", Text, "", Missing(NO_V2_DISCOVERY)),
+    flag("discovery", Text, "", Removed),
     // Security.
     implemented("cert-file", Text, "", "the certificate for https URLs of clients, in PEM"),
     implemented("key-file", Text, "", "its private key"),
@@ -294,7 +295,12 @@ pub const FLAGS: &[Flag] = &[
     flag("logger", Text, "zap", NoEffect),
     implemented("log-level", Text, "info", "debug, info, warn or error"),
     implemented("log-format", Text, "json", "json, or console for readable text"),
-    implemented("log-outputs", Text, "default", "stderr, stdout or files, comma-separated"),
+    implemented(
+        "log-outputs",
+        Text,
+        "default",
+        "stderr, stdout, systemd/journal or files, comma-separated",
+    ),
     flag("enable-log-rotation", Bool, "false", Ignored("log files are not rotated")),
     flag("log-rotation-config-json", Text, "", NoEffect),
     implemented("metrics", Text, "basic", "basic, or extensive for per-method latency histograms"),
@@ -380,7 +386,8 @@ pub const FLAGS: &[Flag] = &[
         "feature-gates",
         Text,
         "",
-        "InitialCorruptCheck=true compares the data before a start, CompactHashCheck=true after compactions",
+        "InitialCorruptCheck=true compares the data before a start, CompactHashCheck=true after compactions; \
+         SetMemberLocalAddr=true dials peers from the advertised address",
     ),
     implemented(
         "experimental-initial-corrupt-check",
@@ -403,17 +410,20 @@ pub const FLAGS: &[Flag] = &[
         "form a new single-member cluster, after quorum is permanently lost",
     ),
     flag("unsafe-no-fsync", Bool, "false", NoEffect),
-    // Flags that etcd accepts and ignores.
-    flag("force", Text, "", NoEffect),
-    flag("snapshot", Text, "", NoEffect),
-    flag("max-result-buffer", Text, "", NoEffect),
-    flag("max-retry-attempts", Text, "", NoEffect),
-    flag("retry-interval", Text, "", NoEffect),
-    flag("peer-heartbeat-interval", Text, "", NoEffect),
-    flag("peer-election-timeout", Text, "", NoEffect),
-    flag("cluster-active-size", Text, "", NoEffect),
-    flag("cluster-remove-delay", Text, "", NoEffect),
-    flag("cluster-sync-interval", Text, "", NoEffect),
+    // Flags that etcd accepts and ignores. They take a value only after `=`.
+    flag("force", Bool, "false", NoEffect),
+    flag("snapshot", Bool, "false", NoEffect),
+    flag("max-result-buffer", Bool, "false", NoEffect),
+    flag("max-retry-attempts", Bool, "false", NoEffect),
+    flag("retry-interval", Bool, "false", NoEffect),
+    flag("peer-heartbeat-interval", Bool, "false", NoEffect),
+    flag("peer-election-timeout", Bool, "false", NoEffect),
+    flag("cluster-active-size", Bool, "false", NoEffect),
+    flag("cluster-remove-delay", Bool, "false", NoEffect),
+    flag("cluster-sync-interval", Bool, "false", NoEffect),
+    flag("v", Bool, "false", NoEffect),
+    flag("vv", Bool, "false", NoEffect),
+    flag("config", Bool, "false", Ignored("use --config-file")),
     // The process.
     implemented("config-file", Text, "", "a YAML file that replaces all flags and variables"),
     implemented("version", Bool, "false", "print the versions"),
@@ -470,17 +480,17 @@ pub const FLAGS: &[Flag] = &[
     ),
 ];
 
-/// etcd's feature gates, and whether each has an effect here.
+/// etcd's feature gates, and whether each has an effect here. All that have one are alpha features.
 pub const FEATURES: [(&str, bool); 11] = [
     ("InitialCorruptCheck", true),
     ("CompactHashCheck", true),
-    ("AllAlpha", false),
+    ("AllAlpha", true),
     ("AllBeta", false),
     ("FastLeaseKeepAlive", false),
     ("LeaseCheckpoint", false),
     ("LeaseCheckpointPersist", false),
     ("PriorityRequest", false),
-    ("SetMemberLocalAddr", false),
+    ("SetMemberLocalAddr", true),
     ("StopGRPCServiceOnDefrag", false),
     ("TxnModeWriteWithSharedBuffer", false),
 ];
@@ -506,7 +516,7 @@ pub fn describe(
 ) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     flags.iter().filter_map(|flag| match flag.role {
         Role::Implemented(what) => Some((flag.name, what, flag.default)),
-        Role::NoEffect | Role::Ignored(_) | Role::Missing(_) => None,
+        Role::NoEffect | Role::Ignored(_) | Role::Removed => None,
     })
 }
 

@@ -89,8 +89,18 @@ struct SelfSigned {
 
 impl PortFlags {
     /// Reads and validates the flags. `None` if the port has no TLS.
-    pub fn read(&self, values: &Values) -> Result<Option<PortTls>, FlagError> {
+    pub fn read(
+        &self,
+        values: &Values,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<PortTls>, FlagError> {
         let (min_version, max_version) = versions(values)?;
+        if self.is_unused(values)? {
+            let [cert, key] = self.cert;
+            let why = format!("no {} URL uses TLS", self.port);
+            warnings.push(format!("--{cert} and --{key} have no effect: {why}"));
+            return Ok(None);
+        }
         let cert = cert_files(values, self.cert)?;
         // As in etcd, certificate files take precedence.
         let is_self_signed = cert.is_none() && values.switch(self.auto_tls)?;
@@ -138,8 +148,23 @@ impl PortFlags {
             }
             all_urls.extend(urls);
         }
-        let self_signed = is_self_signed.then(|| SelfSigned::new(values, &all_urls)).transpose()?;
+        let self_signed =
+            is_self_signed.then(|| SelfSigned::new(values, &all_urls, warnings)).transpose()?;
         Ok(has_tls.then_some(PortTls { port: self.port, config, self_signed, plain_urls }))
+    }
+
+    /// Whether a certificate is named that nothing uses, so that its files need not exist. A peer
+    /// certificate is always used, since other members may have `https` URLs.
+    fn is_unused(&self, values: &Values) -> Result<bool, FlagError> {
+        let is_set = |name| !values.text(name).is_empty();
+        let protections = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
+        let mut is_needed = self.port == PEER.port
+            || values.switch(self.cert_auth)?
+            || protections.into_iter().any(is_set);
+        for &name in self.listen_urls {
+            is_needed |= values.urls(name)?.iter().any(|url| url.is_tls);
+        }
+        Ok(!is_needed && self.cert.into_iter().any(is_set))
     }
 }
 
@@ -169,15 +194,16 @@ impl PortTls {
 }
 
 impl SelfSigned {
-    fn new(values: &Values, urls: &[Url]) -> Result<SelfSigned, FlagError> {
-        let name = "self-signed-cert-validity";
+    fn new(
+        values: &Values,
+        urls: &[Url],
+        warnings: &mut Vec<String>,
+    ) -> Result<SelfSigned, FlagError> {
         let mut hosts: Vec<String> = urls.iter().map(|url| url.host().to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        match values.number_up_to(name, MAX_YEARS)? {
-            0 => Err(FlagError::invalid(name, "0", "it must be greater than 0")),
-            years => Ok(SelfSigned { hosts, years }),
-        }
+        let years = values.clamped("self-signed-cert-validity", 1..=MAX_YEARS, warnings)?;
+        Ok(SelfSigned { hosts, years: years as u32 })
     }
 
     /// Reuses the files in `directory` if they are valid. A crash can leave invalid ones, which the
@@ -260,7 +286,10 @@ mod tests {
     #[test]
     fn flags_that_would_not_protect_are_rejected() {
         for (given, why) in [
-            ("cert-file=a", "--cert-file and --key-file must both be set"),
+            (
+                "cert-file=a listen-client-urls=https://a:1",
+                "--cert-file and --key-file must both be set",
+            ),
             ("peer-client-key-file=a", "must both be set"),
             ("listen-client-urls=https://a:1", "--cert-file and --key-file, or --auto-tls"),
             ("listen-peer-urls=unixs://a", "or --peer-auto-tls"),
@@ -269,14 +298,15 @@ mod tests {
             ("auto-tls=true client-crl-file=a", "it needs --trusted-ca-file"),
             ("peer-auto-tls=true peer-cert-allowed-cn=a", "it needs --peer-trusted-ca-file"),
             ("peer-auto-tls=true peer-trusted-ca-file=a", "it needs --peer-cert-file"),
-            ("auto-tls=true self-signed-cert-validity=0", "greater than 0"),
+            ("cert-file=a key-file=a client-cert-auth=true", "it needs --trusted-ca-file"),
             ("tls-min-version=TLS1.1", "one of TLS1.2, TLS1.3"),
             ("tls-min-version=TLS1.3 tls-max-version=TLS1.2", "greater than max version"),
             ("tls-min-version=TLS1.3 cipher-suites=a", "cannot be configured"),
         ] {
             let flags = given.split(' ').filter_map(|flag| flag.split_once('='));
             let values = Values::new(flags.map(|(name, text)| (name, text.to_owned())).collect());
-            let rejected = CLIENT.read(&values).and(PEER.read(&values)).expect_err(given);
+            let [client, peer] = [CLIENT, PEER].map(|port| port.read(&values, &mut Vec::new()));
+            let rejected = client.and(peer).expect_err(given);
             assert!(rejected.to_string().contains(why), "{given}: {rejected}");
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use balsa::ListenAddress;
@@ -10,6 +11,10 @@ use raft_net::socket::host_of_unix_socket;
 
 use super::args::FlagError;
 use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};
+
+/// etcd's default of `--initial-cluster`. Its packages spell it out, and etcd replaces it if the
+/// member has another name.
+const ETCD_DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The values that are set, and the defaults of the others.
 #[derive(Debug)]
@@ -19,8 +24,15 @@ pub struct Values {
 }
 
 impl Values {
-    /// The values of a node's flags.
-    pub fn new(given: BTreeMap<&'static str, String>) -> Values {
+    /// The values of a node's flags. Templates leave unused settings empty, so an empty text counts
+    /// as not set. An empty boolean stays an error: it may stand for a protection.
+    pub fn new(mut given: BTreeMap<&'static str, String>) -> Values {
+        given.retain(|&name, value| match name {
+            // Ids are derived from the token, even from an empty one.
+            "initial-cluster-token" => true,
+            "initial-cluster" if value == ETCD_DEFAULT_CLUSTER => false,
+            _ => !value.is_empty() || find(FLAGS, name).is_none_or(|flag| flag.kind != Kind::Text),
+        });
         Values::of(FLAGS, given)
     }
 
@@ -28,12 +40,10 @@ impl Values {
         Values { flags, given }
     }
 
-    /// Rejects flags that promise something that is not implemented, and warns about flags without
-    /// effect.
+    /// Warns about flags without effect. Their values are not validated.
     pub fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
         for flag in self.flags {
-            let Some(value) = self.given.get(flag.name) else { continue };
-            if self.is_default(flag.name, flag.kind, flag.default)? {
+            if !self.is_given(flag.name) || self.is_default(flag) {
                 continue;
             }
             match flag.role {
@@ -41,12 +51,11 @@ impl Values {
                     let name = flag.name;
                     warnings.push(format!("--{name} needs --enable-distributed-tracing"));
                 }
-                Role::Implemented(_) => {}
+                Role::Implemented(_) | Role::Removed => {}
                 Role::NoEffect => warnings.push(format!("--{} has no effect", flag.name)),
                 Role::Ignored(what) => {
                     warnings.push(format!("--{} has no effect: {what}", flag.name));
                 }
-                Role::Missing(what) => return Err(FlagError::invalid(flag.name, value, what)),
             }
         }
         let gates = self.feature_gates()?;
@@ -65,8 +74,14 @@ impl Values {
         Ok(is_for_traces && !self.switch("enable-distributed-tracing")?)
     }
 
+    /// Whether `--feature-gates` switches an alpha feature on or off; `None` if it does neither.
+    pub fn alpha_feature(&self, name: &str) -> Result<Option<bool>, FlagError> {
+        let gates = self.feature_gates()?;
+        Ok(gates.get(name).or(gates.get("AllAlpha")).copied())
+    }
+
     /// The features that `--feature-gates` switches on or off: `NAME=true,NAME=false`.
-    pub fn feature_gates(&self) -> Result<BTreeMap<&'static str, bool>, FlagError> {
+    fn feature_gates(&self) -> Result<BTreeMap<&'static str, bool>, FlagError> {
         let text = self.text("feature-gates");
         let parse = |gate: &str| {
             let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
@@ -100,14 +115,34 @@ impl Values {
 
     /// The value as a non-negative integer.
     pub fn number(&self, name: &'static str) -> Result<u64, FlagError> {
-        let text = self.text(name);
-        text.parse().map_err(|_| FlagError::invalid(name, text, "it is not a valid integer"))
+        self.integer(name)
     }
 
     /// The value as a signed integer.
     pub fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
+        self.integer(name)
+    }
+
+    fn integer<T: TryFrom<i128>>(&self, name: &'static str) -> Result<T, FlagError> {
         let text = self.text(name);
-        text.parse().map_err(|_| FlagError::invalid(name, text, "it is not a valid integer"))
+        let number = parse_integer(text).and_then(|number| T::try_from(number).ok());
+        number.ok_or_else(|| FlagError::invalid(name, text, "it is not a valid integer"))
+    }
+
+    /// The value as a number. A number outside the range is replaced by the nearest one within it,
+    /// with a warning.
+    pub fn clamped(
+        &self,
+        name: &'static str,
+        range: RangeInclusive<u64>,
+        warnings: &mut Vec<String>,
+    ) -> Result<u64, FlagError> {
+        let given = self.number(name)?;
+        let used = given.clamp(*range.start(), *range.end());
+        if used != given {
+            warnings.push(format!("--{name} {given} is out of range; using {used}"));
+        }
+        Ok(used)
     }
 
     /// The value as a duration.
@@ -138,14 +173,14 @@ impl Values {
         T::try_from(number).map_err(|_| too_large())
     }
 
-    /// The value as one of `choices`.
+    /// The value as one of `choices`, in upper or lower case.
     pub fn choose<T: Copy>(
         &self,
         name: &'static str,
         choices: &[(&'static str, T)],
     ) -> Result<T, FlagError> {
         let text = self.text(name);
-        let found = choices.iter().find(|(word, _)| *word == text);
+        let found = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text));
         found.map(|(_, value)| *value).ok_or_else(|| {
             let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
             FlagError::invalid(name, text, format!("it must be one of {}", words.join(", ")))
@@ -158,16 +193,34 @@ impl Values {
         Url::parse_all(text).map_err(|why| FlagError::invalid(name, text, why))
     }
 
-    fn is_default(&self, name: &'static str, kind: Kind, default: &str) -> Result<bool, FlagError> {
-        let value = self.text(name);
-        Ok(match kind {
-            // An empty value has no effect.
-            Kind::Text => value == default || value.is_empty(),
-            Kind::Bool => self.switch(name)? == (default == "true"),
-            Kind::Number => Some(self.number(name)?) == default.parse().ok(),
-            Kind::Time => Some(self.time(name)?) == parse_time(default),
-        })
+    fn is_default(&self, flag: &Flag) -> bool {
+        let (value, default) = (self.text(flag.name), flag.default);
+        match flag.kind {
+            Kind::Text => value == default,
+            Kind::Bool => parse_switch(value) == parse_switch(default),
+            Kind::Number => parse_integer(value) == parse_integer(default),
+            Kind::Time => parse_time(value) == parse_time(default),
+        }
     }
+}
+
+/// Parses an integer as Go does: with an optional sign, underscores, and a prefix for the base.
+fn parse_integer(text: &str) -> Option<i128> {
+    let (is_negative, digits) = split_sign(text);
+    let digits = digits.replace('_', "").to_ascii_lowercase();
+    let (radix, digits) = match digits.split_at_checked(2) {
+        Some(("0x", digits)) => (16, digits),
+        Some(("0o", digits)) => (8, digits),
+        Some(("0b", digits)) => (2, digits),
+        _ => (if digits.starts_with('0') { 8 } else { 10 }, digits.as_str()),
+    };
+    let number = i128::from(u64::from_str_radix(digits, radix).ok()?);
+    Some(if is_negative { -number } else { number })
+}
+
+/// Whether a number is negative, and the text after its sign.
+fn split_sign(text: &str) -> (bool, &str) {
+    (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
 /// Parses a boolean as Go does.
@@ -179,18 +232,21 @@ pub(super) fn parse_switch(text: &str) -> Option<bool> {
     }
 }
 
-const UNITS: [(&str, f64); 7] = [
+const UNITS: [(&str, f64); 8] = [
     ("ns", 1e-9),
     ("us", 1e-6),
-    ("µs", 1e-6),
+    ("\u{b5}s", 1e-6),
+    ("\u{3bc}s", 1e-6),
     ("ms", 1e-3),
     ("s", 1.0),
     ("m", 60.0),
     ("h", 3600.0),
 ];
 
-/// Parses a duration as Go writes it: `300ms`, `1h2m3.5s`. `None` if it is invalid.
+/// Parses a duration as Go writes it: `300ms`, `1h2m3.5s`. `None` if it is invalid. A negative
+/// duration becomes zero, which etcd treats alike.
 pub fn parse_time(text: &str) -> Option<Duration> {
+    let (is_negative, text) = split_sign(text);
     if text == "0" {
         return Some(Duration::ZERO);
     }
@@ -205,6 +261,7 @@ pub fn parse_time(text: &str) -> Option<Duration> {
         seconds += number.parse::<f64>().ok()? * scale;
         rest = after;
     }
+    let seconds = if is_negative { 0.0 } else { seconds };
     if text.is_empty() { None } else { Duration::try_from_secs_f64(seconds).ok() }
 }
 
@@ -228,6 +285,7 @@ impl Url {
     /// Parses a URL. The error says what is wrong.
     pub fn parse(text: &str) -> Result<Url, String> {
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
+        let scheme = &*scheme.to_ascii_lowercase();
         let is_tls = matches!(scheme, "https" | "unixs");
         let rest = match (scheme, rest.strip_prefix("//")) {
             ("http" | "https", Some(rest)) => rest,
@@ -274,14 +332,21 @@ impl Url {
         }
     }
 
+    /// The host, if it is an IP address.
+    pub fn ip(&self) -> Option<IpAddr> {
+        let ip = self.host().parse().ok().filter(|_| matches!(self.address, Address::Tcp { .. }));
+        ip.as_ref().map(IpAddr::to_canonical)
+    }
+
     /// The address to bind. Host names other than `localhost` are rejected, since their address may
-    /// change.
+    /// change. As in Go, `0.0.0.0` stands for all addresses of both families.
     pub fn bind_address(&self) -> Result<ListenAddress, String> {
         let (host, port) = match &self.address {
             Address::Tcp { host, port } => (host.as_str(), *port),
             Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
         };
-        if let Some(ip) = ip(host) {
+        if let Some(ip) = self.ip() {
+            let ip = if ip.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { ip };
             return Ok(SocketAddr::new(ip, port).into());
         }
         if host != "localhost" {
@@ -293,10 +358,6 @@ impl Url {
         let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
         first.copied().map(Into::into).ok_or_else(|| "localhost has no address".to_owned())
     }
-}
-
-fn ip(host: &str) -> Option<IpAddr> {
-    host.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
 impl fmt::Display for Url {
@@ -319,14 +380,28 @@ mod tests {
         {
             assert_eq!(parse_time(text), Some(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "1", "s", "1x", "-1s", "1..5s", "99999999999999999999h"] {
+        for (text, micros) in [("-1s", 0), ("+2us", 2), ("3\u{3bc}s", 3), ("-0", 0)] {
+            assert_eq!(parse_time(text), Some(Duration::from_micros(micros)), "{text}");
+        }
+        for text in ["", "1", "s", "1x", "-", "--1s", "1..5s", "99999999999999999999h"] {
             assert_eq!(parse_time(text), None, "{text}");
         }
     }
 
     #[test]
+    fn integers_of_go_are_parsed() {
+        for text in ["16", "+16", "1_6", "0x10", "0X10", "0o20", "020", "0b10000"] {
+            assert_eq!(parse_integer(text), Some(16), "{text}");
+        }
+        assert_eq!((parse_integer("0"), parse_integer("-1")), (Some(0), Some(-1)));
+        for text in ["", "0x", "09", "1.0", "2G", "--1", "é", "aé"] {
+            assert_eq!(parse_integer(text), None, "{text}");
+        }
+    }
+
+    #[test]
     fn urls_are_sorted_without_duplicates() {
-        let urls = Url::parse_all("http://b:2, http://a:1/,http://b:2").expect("parse valid input");
+        let urls = Url::parse_all("HTTP://b:2, http://a:1/,http://b:2").expect("parse valid input");
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         assert_eq!(texts, ["http://a:1", "http://b:2"]);
         assert_eq!(Url::parse_all(""), Ok(Vec::new()));
@@ -354,7 +429,7 @@ mod tests {
     fn only_ip_addresses_and_localhost_can_be_listened_at() {
         let bind = |text| Url::parse(text).expect("parse valid input").bind_address();
         let tcp = |text: &str| Ok(ListenAddress::Tcp(text.parse().expect("an address")));
-        assert_eq!(bind("http://0.0.0.0:1"), tcp("0.0.0.0:1"));
+        assert_eq!(bind("http://0.0.0.0:1"), tcp("[::]:1"));
         assert_eq!(bind("http://[::1]:0"), tcp("[::1]:0"));
         assert_eq!(bind("http://localhost:1"), tcp("127.0.0.1:1"));
         for (url, path) in [
