@@ -3,13 +3,14 @@
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_reflection::pb::v1 as reflection;
 use wire::request_op::Request as Op;
 
-use super::support::{TestServer, assert_line, get, op, put};
+use super::support::{TIMEOUT, TestServer, assert_line, get, op, put};
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() {
@@ -327,4 +328,55 @@ async fn reflection_lists_what_is_served() {
 /// A stream of one request.
 fn stream_of<T: Send + 'static>(request: T) -> impl tonic::IntoStreamingRequest<Message = T> {
     tonic::codegen::tokio_stream::once(request)
+}
+
+/// etcd serves all of these, but `h2` has no option to accept an invalid `:authority`. If this test
+/// fails after an update of `h2`, remove the workarounds from docs/operations/clients.md.
+#[tokio::test]
+async fn calls_with_an_invalid_authority_are_reset() {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_STREAM_AND_HEADERS: u8 = 5;
+    let served = TestServer::start().await;
+    for (authority, expected) in [
+        ("localhost", HEADERS),
+        ("[::1]:2379", HEADERS),
+        ("#initially=[127.0.0.1:2379]", RST_STREAM),
+        ("10.0.0.1:2379,10.0.0.2:2379", RST_STREAM),
+        ("10.0.0.1:2379%2C10.0.0.2:2379", RST_STREAM),
+        ("/var/run/etcd.sock", RST_STREAM),
+        ("var%2Frun%2Fetcd.sock", RST_STREAM),
+    ] {
+        // Client libraries cannot send these, so the frames are written by hand (RFC 9113, 7541).
+        let mut block = Vec::new();
+        for (name, value) in [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", "/etcdserverpb.KV/Range"),
+            (":authority", authority),
+            ("content-type", "application/grpc"),
+        ] {
+            block.extend([0, name.len() as u8].into_iter().chain(name.bytes()));
+            block.extend([value.len() as u8].into_iter().chain(value.bytes()));
+        }
+        let settings = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
+        let head = [0, 0, block.len() as u8, HEADERS, END_STREAM_AND_HEADERS, 0, 0, 0, 1];
+        let request = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings, &head, &block].concat();
+        let first_frame_of_the_stream = async {
+            let mut socket = tokio::net::TcpStream::connect(served.address).await?;
+            socket.write_all(&request).await?;
+            loop {
+                let [_, high, low, kind] = socket.read_u32().await?.to_be_bytes();
+                let (_flags, stream) = (socket.read_u8().await?, socket.read_u32().await?);
+                if stream == 1 {
+                    return Ok::<_, std::io::Error>(kind);
+                }
+                socket.read_exact(&mut vec![0; u16::from_be_bytes([high, low]).into()]).await?;
+            }
+        };
+        let found = tokio::time::timeout(TIMEOUT, first_frame_of_the_stream).await;
+        let found = found.expect("response arrives in time").expect("HTTP/2 exchange");
+        assert_eq!(found, expected, "{authority}");
+    }
 }
