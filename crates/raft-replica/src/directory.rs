@@ -208,6 +208,16 @@ pub fn remove_note(data_dir: &Path, name: &str) -> Result<(), StorageError> {
     removed.map_err(|error| StorageError::io("remove", path.display().to_string(), error))
 }
 
+/// Whether a node has run with this directory, so that the settings for bootstrapping no longer
+/// matter. The first start after a restore still compares them with the restored members.
+///
+/// # Errors
+///
+/// Those of [`identify`].
+pub fn has_started(data_dir: &Path) -> Result<bool, StorageError> {
+    Ok(identify(data_dir)?.is_some() && !is_just_restored(data_dir)?)
+}
+
 /// Whether the directory was restored, and no node has run with it yet.
 pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
     exists(&data_dir.join(RESTORED))

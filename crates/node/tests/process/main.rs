@@ -65,6 +65,8 @@ mod adoption;
 #[cfg(feature = "rocksdb")]
 mod backups;
 #[cfg(feature = "rocksdb")]
+mod configurations;
+#[cfg(feature = "rocksdb")]
 mod etcdctl;
 #[cfg(feature = "rocksdb")]
 mod gateway;
