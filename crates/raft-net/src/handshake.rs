@@ -85,8 +85,8 @@ pub enum HandshakeError {
     },
     /// Another member has this address.
     #[error(
-        "members {expected:x} and {found:x} are confused with each other: look for a wrong or \
-         swapped peer address"
+        "members {expected:x} and {found:x} are confused with each other: unless one has just \
+         replaced the other, look for a wrong or swapped peer address"
     )]
     Receiver {
         /// The member that was reached, or that this node looked for.

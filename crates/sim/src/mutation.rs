@@ -161,7 +161,7 @@ pub const ALL: &[Mutation] = &[
     store(Store::RenewalWaitsForApply, LEASES_HOLD),
     store(Store::IgnoresUnappliedEntries, property::LEASES),
     driver(Driver::BootstrapsWhenAlone, property::ELECTABLE),
-    driver(Driver::WipedKeepsId, property::KEPT_PROMISES),
+    driver(Driver::WipedKeepsId, property::ELECTABLE),
 ];
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.

@@ -67,6 +67,13 @@ impl NodeObserver {
         let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };
         transport.set_peers(self.peers(last_reported.as_ref().unwrap_or(found)));
         *link = Link::Connected(transport);
+        let names = lock(&self.names);
+        for InitialMember { name, peer_urls } in &self.relocated {
+            match names.values().any(|known| known == name) {
+                true => tracing::info!(name, ?peer_urls, "using the new address of a member"),
+                false => tracing::warn!(name, "{} names no member", self.setting_names.relocate),
+            }
+        }
     }
 
     /// The members as peers, with the names that are known.

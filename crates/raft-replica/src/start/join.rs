@@ -18,7 +18,7 @@ use raft_net::grpc::{
     ClusterMembers, DialError, EmptyPort, Options, check_lost_data_directory, fetch_members,
     request_join,
 };
-use raft_net::{Identity, JoinRequest, JoinStatus, PeerAddress};
+use raft_net::{Identity, JoinRequest, JoinStatus, MemberStatus, PeerAddress, member_label};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -80,6 +80,9 @@ async fn probe_all(
                     (Probe::Member { cluster, members }, format!("cluster {cluster:x}"))
                 }
                 Err(error @ DialError::NoData) => (Probe::Empty, error.to_string()),
+                Err(DialError::Unreachable(why)) if why.starts_with("Unimplemented") => {
+                    (Probe::Unreachable, "this is not a peer port (2380 by default)".to_owned())
+                }
                 Err(error) => (Probe::Unreachable, error.to_string()),
             };
             (probe, format!("{}: {text}", address.url()))
@@ -227,7 +230,7 @@ impl Applicant {
         let mut best = None;
         while let Some(response) = responses.join_next().await {
             let Ok(Ok((status, members))) = response else { continue };
-            self.urls.extend(members.into_iter().flat_map(|member| member.peer_urls));
+            members.iter().for_each(|member| self.learn_urls(member));
             match status {
                 JoinStatus::NotLeader => best = best.or(Some(status)),
                 // This may be a deposed leader.
@@ -236,6 +239,22 @@ impl Applicant {
             }
         }
         best
+    }
+
+    fn learn_urls(&mut self, member: &MemberStatus) {
+        let is_local = |urls: &[String]| urls.iter().all(|url| url.contains("://localhost:"));
+        let known = self.urls.len();
+        self.urls.extend(member.peer_urls.iter().cloned());
+        if self.urls.len() > known
+            && is_local(&member.peer_urls)
+            && !is_local(&self.request.peer_urls)
+        {
+            tracing::warn!(
+                member = member_label(member.id, &member.name),
+                "a member advertises localhost, which other machines cannot reach: update its peer \
+                 URL, or this node cannot catch up"
+            );
+        }
     }
 
     fn on_response(&mut self, response: Option<JoinStatus>) -> Next {

@@ -179,7 +179,7 @@ fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::RestoreError> {
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);
     }
-    if settings.cluster_state == ClusterState::Existing {
+    if settings.cluster_state == ClusterState::Existing || !settings.joining.urls.is_empty() {
         builder = builder.join_existing();
     }
     if settings.state_in_memory {
