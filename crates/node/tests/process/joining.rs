@@ -55,6 +55,12 @@ fn wipe(cluster: &mut TestCluster, node: usize) {
     fs::remove_dir_all(cluster.directory().join(format!("n{}", node + 1))).expect("wipe");
 }
 
+fn copy_directory(cluster: &TestCluster, from: &str, to: &str) {
+    let copied =
+        Command::new("cp").args(["-a", from, to]).current_dir(cluster.directory()).status();
+    assert!(copied.expect("run cp").success());
+}
+
 /// Gives a stopped node the peer address of the slot `to`, and returns its URL.
 fn move_node(cluster: &mut TestCluster, node: usize, to: usize) -> String {
     let url = cluster.peer_url(to);
@@ -218,9 +224,7 @@ async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
         if is_copy {
             wipe(&mut cluster, 3);
             cluster.kill_node(1);
-            let mut copy = Command::new("cp");
-            copy.args(["-a", "n2", "n4"]).current_dir(cluster.directory());
-            assert!(copy.status().expect("run cp").success());
+            copy_directory(&cluster, "n2", "n4");
             cluster.start_node(1).await;
         }
         start(&mut cluster, &[3]);
@@ -231,6 +235,43 @@ async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
         assert_eq!(wait_for_voters(&mut cluster, 3).await, before);
     }
     finish(&mut cluster, load).await;
+}
+
+/// A sole voter would elect itself, and acknowledge writes that the cluster never gets.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_would_serve_alone_is_rejected() {
+    let mut cluster = joining_nodes(4, 1);
+    let is_rejected = |cluster: &mut TestCluster, why: &str| {
+        start(cluster, &[3]);
+        let status = cluster.process(3).wait(STEP_TIMEOUT).expect("the node exits");
+        let log = cluster.process(3).log_end();
+        assert!(status.code() == Some(1) && log.contains(why), "{log}");
+    };
+    // A sole member can move without a quorum of others.
+    cluster.start_node(0).await;
+    cluster.kill_node(0);
+    copy_directory(&cluster, "n1", "n4");
+    let first = move_node(&mut cluster, 0, 4);
+    (0..3).for_each(|node| set(&mut cluster, node, "--join", &first));
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+
+    set(&mut cluster, 3, "--join", &first);
+    set(&mut cluster, 3, "--name", "n1");
+    is_rejected(&mut cluster, "the directory is outdated");
+
+    wipe(&mut cluster, 3);
+    ["--join", "--bootstrap-member"].iter().for_each(|flag| unset(&mut cluster, 3, flag));
+    set(&mut cluster, 3, "--name", "n4");
+    let own = format!("n4={}", cluster.peer_url(3));
+    set(&mut cluster, 3, "--relocate", &own);
+    is_rejected(&mut cluster, "--relocate needs a member's data");
+
+    unset(&mut cluster, 3, "--relocate");
+    cluster.start_node(3).await;
+    cluster.kill_node(3);
+    set(&mut cluster, 3, "--join", &first);
+    is_rejected(&mut cluster, "--join leads elsewhere");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -119,7 +119,7 @@ impl<R: Send + 'static> NodeHandle<R> {
     }
 
     /// Makes the changes that a node asks for, if this node is the leader.
-    async fn join_as_leader(&self, mut request: JoinRequest) -> JoinStatus {
+    pub(crate) async fn join_as_leader(&self, mut request: JoinRequest) -> JoinStatus {
         let name = &request.name;
         let is_valid =
             (1..=rules::MAX_URL_BYTES).contains(&name.len()) && !name.contains(char::is_control);

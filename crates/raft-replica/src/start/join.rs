@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_core::{Membership, NodeId, SnapshotMeta, Time};
+use raft_core::{Membership, NodeId, RoleName, SnapshotMeta, Time};
 use raft_driver::join::{Discovery, Joiner, Newcomer, Next, Probe, find_cluster};
 use raft_net::grpc::{
     ClusterMembers, DialError, EmptyPort, Options, check_lost_data_directory, fetch_members,
@@ -99,6 +99,10 @@ pub struct Applicant {
     joiner: Joiner,
     /// Whether the node wants to be promoted. Otherwise it only changes its address.
     joins: bool,
+    /// Whether the node's own log has no other voter.
+    is_sole_voter: bool,
+    /// Why addresses did not respond to the last request.
+    errors: String,
     /// Where the leader may be.
     urls: BTreeSet<String>,
     /// What the log has as this member's addresses, followed by the current ones.
@@ -124,12 +128,12 @@ impl Applicant {
         let peer_urls = sorted(&settings.advertised);
         let members = membership::members(known);
         let recorded = members.get(&identity.node).map(|own| own.peer_urls.clone());
-        // A sole member has nobody to ask, and a copy of it could confuse nobody.
-        let is_alone = settings.forces_new_cluster || (recorded.is_some() && members.len() == 1);
         let is_own =
             |it: &InitialMember| it.name == settings.name && sorted(&it.peer_urls) == peer_urls;
-        let is_relocated = is_alone || settings.relocated.iter().any(is_own);
-        let may_run_unconfirmed = is_relocated || recorded.as_ref() == Some(&peer_urls);
+        let is_relocated = settings.relocated.iter().any(is_own);
+        let is_sole_voter = known.has_quorum(|id| id == identity.node) && recorded.is_some();
+        let may_run_unconfirmed =
+            is_relocated || is_sole_voter || recorded.as_ref() == Some(&peer_urls);
         let member_urls = members.values().chain(&settings.relocated).flat_map(|it| &it.peer_urls);
         let urls = member_urls.chain(&settings.join_urls).chain(&peer_urls).cloned().collect();
         let own_urls: BTreeSet<_> = recorded.iter().flatten().chain(&peer_urls).collect();
@@ -146,6 +150,8 @@ impl Applicant {
             },
             joiner: Joiner::new(settings.election_timeout, may_run_unconfirmed),
             joins: !settings.join_urls.is_empty(),
+            is_sole_voter,
+            errors: String::new(),
             urls,
             options: settings.peer_options.clone(),
             election_timeout: settings.election_timeout,
@@ -174,9 +180,11 @@ impl Applicant {
         if matches!(twin, Ok(Ok(_))) {
             return Err(rejected(JoinStatus::InUse));
         }
+        if self.is_sole_voter {
+            check_is_alone(runtime, settings, identity.cluster, response).await?;
+        }
         loop {
-            let next = self.on_response(response);
-            match next {
+            match self.on_response(response) {
                 Next::Run | Next::Done => return Ok(Admission::Granted),
                 Next::Fail(JoinStatus::Removed) if is_unused => return Ok(Admission::StartOver),
                 Next::Fail(why) => return Err(rejected(why)),
@@ -202,7 +210,15 @@ impl Applicant {
             // timeout (Raft thesis, section 4.2.1).
             let is_current = node.replica.read_index(self.election_timeout).await.is_ok();
             self.request.wants_vote = self.joins && is_current;
-            let response = self.ask(&node.runtime).await;
+            let role = node.replica.leadership().borrow().role;
+            let response = match role {
+                // A leader knows its own address, and is never silent.
+                RoleName::Leader => {
+                    let own = JoinRequest { is_relocated: true, ..self.request.clone() };
+                    Some(node.join_as_leader(own).await)
+                }
+                _ => self.ask(&node.runtime).await,
+            };
             match self.on_response(response) {
                 Next::Done => return,
                 Next::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
@@ -224,12 +240,17 @@ impl Applicant {
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let (options, request) = (self.options.clone(), self.request.clone());
-            let ask = async move { request_join(&options, &address, request, limit).await };
+            let ask = async move {
+                let response = request_join(&options, &address, request, limit).await;
+                response.map_err(|error| format!("{}: {error}", address.url()))
+            };
             responses.spawn_on(ask, runtime);
         }
-        let mut best = None;
-        while let Some(response) = responses.join_next().await {
-            let Ok(Ok((status, members))) = response else { continue };
+        let (mut best, mut errors) = (None, BTreeSet::new());
+        while let Some(Ok(response)) = responses.join_next().await {
+            let Ok((status, members)) = response.map_err(|error| errors.insert(error)) else {
+                continue;
+            };
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
                 JoinStatus::NotLeader => best = best.or(Some(status)),
@@ -238,6 +259,7 @@ impl Applicant {
                 _ => return Some(status),
             }
         }
+        self.errors = Vec::from_iter(errors).join("; ");
         best
     }
 
@@ -261,12 +283,38 @@ impl Applicant {
         let status = response.unwrap_or(JoinStatus::NotLeader);
         let next = self.joiner.on_response(Time(0).after(self.began.elapsed()), status);
         match (next, status) {
+            (Next::Wait, _) if response.is_none() => self.log.waits(&self.errors),
             (Next::Wait, _) | (_, JoinStatus::Learner) => self.log.waits(status),
             (Next::Done, _) if self.log.has_waited() => tracing::info!("joined: {status}"),
             _ => {}
         }
         next
     }
+}
+
+/// A sole voter elects itself and acknowledges writes without asking anybody. So it must not start
+/// if its directory is an old copy, or was created by a start without the other members' addresses.
+async fn check_is_alone(
+    runtime: &Handle,
+    settings: &Settings,
+    own_cluster: u64,
+    response: Option<JoinStatus>,
+) -> Result<(), StartError> {
+    let (probes, report) = probe_all(runtime, settings).await?;
+    let is_foreign =
+        |probe: &Probe| matches!(probe, Probe::Member { cluster, .. } if *cluster != own_cluster);
+    let why = match response {
+        _ if probes.iter().any(is_foreign) => {
+            format!("{} leads elsewhere ({report})", settings.names.join)
+        }
+        None | Some(JoinStatus::NotLeader) => return Ok(()),
+        Some(_) => "another member leads that cluster, so the directory is outdated".to_owned(),
+    };
+    Err(StartError::Join(format!(
+        "{} holds the only voter of cluster {own_cluster:x}, but {why}: to join and get the \
+         others' data, start with an empty directory",
+        settings.data_dir.display()
+    )))
 }
 
 fn poll_interval(election_timeout: Duration) -> Duration {

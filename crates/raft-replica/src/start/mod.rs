@@ -15,6 +15,7 @@ mod join;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta};
@@ -95,8 +96,21 @@ pub struct StartReport {
 /// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
 pub(crate) async fn open(
     mut settings: Settings,
-    runtime: NodeRuntime,
+    mut runtime: NodeRuntime,
 ) -> Result<Opened, StartError> {
+    loop {
+        (settings, runtime) = match Box::pin(try_open(settings, runtime)).await? {
+            ControlFlow::Break(opened) => return Ok(opened),
+            ControlFlow::Continue(again) => again,
+        };
+    }
+}
+
+/// Returns its arguments if it has cleared an abandoned directory.
+async fn try_open(
+    mut settings: Settings,
+    runtime: NodeRuntime,
+) -> Result<ControlFlow<Opened, (Settings, NodeRuntime)>, StartError> {
     settings.prepare_joining()?;
     settings.check_initial_members()?;
     settings.initial_members = settings.all_initial_members();
@@ -105,6 +119,13 @@ pub(crate) async fn open(
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = settings.needs_initial_members()?;
     let joins_by_itself = !settings.join_urls.is_empty();
+    if is_new && !joins_by_itself && !settings.relocated.is_empty() {
+        return Err(StartError::Config(format!(
+            "{} needs a member's data, but {} is empty",
+            settings.names.relocate,
+            settings.data_dir.display()
+        )));
+    }
     let (owner, others) = match is_new && settings.joins {
         true if joins_by_itself => {
             (join::find_owner(&runtime.handle(), &mut settings).await?, Vec::new())
@@ -172,9 +193,11 @@ pub(crate) async fn open(
     }
     // A custom log store has no id, so use the member id instead.
     identity.storage_id = storage_id.unwrap_or(identity.node.0);
-    let applies = joins_by_itself || (!is_new && !settings.relocated.is_empty());
+    let applies = joins_by_itself || !settings.relocated.is_empty();
     let mut applicant = applies.then(|| Applicant::new(&settings, &identity, first_membership));
     let starts_over = match &mut applicant {
+        // There is nobody to ask. The node changes its address once it leads.
+        Some(_) if settings.will_force_new_cluster()? => false,
         Some(applicant) => {
             let is_unused = is_unused && first_membership.members.is_empty();
             let admission =
@@ -191,7 +214,7 @@ pub(crate) async fn open(
         if !is_in_memory {
             directory::clear(&settings.data_dir)?;
         }
-        return Box::pin(open(settings, runtime)).await;
+        return Ok(ControlFlow::Continue((settings, runtime)));
     }
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
@@ -201,7 +224,7 @@ pub(crate) async fn open(
             runtime.blocking(move || directory::open_snapshots(&data_dir, reserve)).await?
         }
     };
-    Ok(Opened {
+    Ok(ControlFlow::Break(Opened {
         settings,
         runtime,
         owner,
@@ -213,7 +236,7 @@ pub(crate) async fn open(
         applicant,
         log,
         snapshots,
-    })
+    }))
 }
 
 impl Opened {
