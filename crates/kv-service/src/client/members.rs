@@ -176,11 +176,6 @@ impl Client {
     }
 }
 
-/// Whether a member's name is in the store. It publishes that itself, after it has joined.
-pub(super) fn has_published(reader: &KvReader, member: NodeId) -> bool {
-    reader.view().member_attributes().is_ok_and(|all| all.iter().any(|(id, _)| *id == member))
-}
-
 /// The members, as the store records them.
 pub(crate) struct PublishedMembers(pub KvReader);
 

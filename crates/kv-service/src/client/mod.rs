@@ -202,7 +202,7 @@ impl Client {
             handle: Arc::clone(&node.handle),
             replica: node.replica.handle(),
             auth: NodeAuth::new(settings.auth, &reader),
-            has_caught_up: AtomicBool::new(members::has_published(&reader, node.handle.member)),
+            has_caught_up: AtomicBool::new(false),
             reader,
             store,
             limits: settings.limits,
@@ -551,16 +551,19 @@ impl Client {
     ///
     /// If that takes longer than the timeout of a request.
     pub async fn ready(&self) -> Result<(), Error> {
-        self.view(Consistency::Linearizable).await?;
-        self.inner.has_caught_up.store(true, Ordering::Relaxed);
-        Ok(())
+        self.view(Consistency::Linearizable).await.map(|_| ())
     }
 
-    /// Whether this member has ever been up to date, as shown by an earlier run or by
-    /// [`Client::ready`]. Until then its store may be empty, users included, so a server must not
-    /// respond from it.
+    /// Whether this member has applied everything up to its own addition to the cluster. Until then
+    /// its store may be empty, users included, so a server must not respond from it.
     pub fn has_caught_up(&self) -> bool {
-        self.inner.has_caught_up.load(Ordering::Relaxed)
+        let Inner { has_caught_up, reader, handle, .. } = &*self.inner;
+        if !has_caught_up.load(Ordering::Relaxed)
+            && reader.view().membership().is_ok_and(|it| it.members.contains_key(&handle.member))
+        {
+            has_caught_up.store(true, Ordering::Relaxed);
+        }
+        has_caught_up.load(Ordering::Relaxed)
     }
 
     /// The header for a response.
