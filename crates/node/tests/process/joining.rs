@@ -133,9 +133,9 @@ async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
     load.wait_for_writes(100).await;
     cluster.kill().expect("kill all nodes");
     wipe(&mut cluster, 0);
+    fs::remove_file(cluster.directory().join("n1.log")).expect("remove the old log");
     start(&mut cluster, &[0]);
-    let refused = format!("{}: the node has no data yet", cluster.peer_url(0));
-    cluster.wait_for_log(0, &[&refused, "connection refused"]).await;
+    cluster.wait_for_log(0, &["the node has no data yet", "connection refused"]).await;
     let stopped = cluster.process(0).stop(STEP_TIMEOUT).expect("SIGTERM ends the wait");
     assert!(stopped.success(), "{stopped}");
     start(&mut cluster, &[0, 1, 2]);

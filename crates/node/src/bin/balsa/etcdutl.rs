@@ -83,12 +83,9 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
         "simple" => format!("{}\n", cells.join(", ")),
         "table" => table(&cells),
         "json" => {
-            let version = match version.is_empty() {
-                true => String::new(),
-                false => format!(r#","version":{}"#, serde_json::Value::from(version)),
-            };
+            let version = serde_json::Value::from(version);
             format!(
-                r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{bytes}{version}}}"#
+                r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{bytes},"version":{version}}}"#
             ) + "\n"
         }
         "fields" => format!(
