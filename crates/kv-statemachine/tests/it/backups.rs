@@ -80,5 +80,7 @@ fn a_bumped_store_has_only_the_latest_versions() {
 
 #[test]
 fn measuring_can_be_cancelled() {
-    assert!(Export::measure(Node::new().view(), &|| true).is_err());
+    let (mut node, mut rng) = (Node::new(), Rng::new(1));
+    node.run_all((0..10).map(|_| Operation::Put(random::put(&mut rng))));
+    assert!(Export::measure(node.view(), &|| true).is_err());
 }
