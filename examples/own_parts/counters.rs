@@ -20,7 +20,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::{Entry, EntryKind, Index, SnapshotMeta};
 use raft_storage::files::Files;
 use raft_storage::{
-    SnapshotJob, SnapshotSink, SnapshotSource, StateMachine, StorageError, advance,
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, advance,
 };
 
 use crate::replaced_file::{DecodeError, ReplacedFile, put_bytes, put_meta, take_bytes, take_meta};
@@ -77,7 +77,7 @@ impl CountersReader {
     }
 }
 
-impl StateMachine for Counters {
+impl RawStateMachine for Counters {
     type Reply = Reply;
 
     fn applied(&self) -> SnapshotMeta {

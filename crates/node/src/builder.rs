@@ -21,7 +21,7 @@ use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
 use raft_replica::membership::ChangePolicy;
 use raft_replica::{Builder, Observer, SettingNames, Threads, TransportFactory};
 use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{LogStore, SnapshotStore, StateMachine, StateStore, StorageError};
+use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::Node;

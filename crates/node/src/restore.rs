@@ -13,7 +13,7 @@ use raft_core::{HardState, NodeId};
 use raft_replica::StartError;
 use raft_replica::directory::{self, Owner};
 use raft_replica::membership::restored_cluster_id;
-use raft_storage::{LogWrite, StateMachine, StorageError};
+use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
 use crate::builder::{NodeBuilder, open_store};
 

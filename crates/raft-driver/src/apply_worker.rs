@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft_core::{Entry, Event, Incarnation, Index, NodeId, Position, SnapshotMeta, Term, Ticket};
-use raft_storage::{SnapshotStore, StateMachine, StorageError};
+use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
 use crate::error::Fatal;
 use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};
 use crate::request::{Done, NotDone, RequestError, Unknown, Waiter};
 
 /// Owns the state machine and the clients that wait for it.
-pub struct ApplyWorker<S: StateMachine> {
+pub struct ApplyWorker<S: RawStateMachine> {
     machine: S,
     snapshots: Arc<dyn SnapshotStore>,
     /// This node's id and incarnation.
@@ -30,7 +30,7 @@ pub struct ApplyWorker<S: StateMachine> {
     failed: bool,
 }
 
-impl<S: StateMachine> ApplyWorker<S> {
+impl<S: RawStateMachine> ApplyWorker<S> {
     /// A worker for a state machine that was just opened.
     pub fn new(
         machine: S,

@@ -2,7 +2,7 @@
 
 use raft_core::{Index, Status, Time, WriteOp};
 use raft_net::TransportEvent;
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 
 use crate::config::DriverConfig;
 use crate::error::{Fatal, OpenError};
@@ -13,7 +13,7 @@ use crate::workers::{Found, Workers};
 
 /// All of a node's workers and their inboxes, for the simulator, tests and single-threaded nodes.
 /// The owner runs the workers in any order.
-pub struct Driver<S: StateMachine> {
+pub struct Driver<S: RawStateMachine> {
     workers: Workers<S>,
     inboxes: Inboxes,
     calls: PendingCalls<()>,
@@ -24,7 +24,7 @@ pub struct Driver<S: StateMachine> {
     has_ended: bool,
 }
 
-impl<S: StateMachine> Driver<S> {
+impl<S: RawStateMachine> Driver<S> {
     /// Opens a node from its stores.
     ///
     /// # Errors

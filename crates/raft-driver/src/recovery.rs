@@ -17,7 +17,9 @@
 use std::sync::Arc;
 
 use raft_core::{Index, LogSummary, Position, RestoreError, Saved, SnapshotMeta};
-use raft_storage::{LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError};
+use raft_storage::{
+    LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
+};
 
 use crate::error::OpenError;
 use crate::queues::PurgeBound;
@@ -52,7 +54,7 @@ pub struct Recovered {
 /// # Errors
 ///
 /// If a disk operation fails, or the stores contradict each other.
-pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, OpenError> {
+pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<Recovered, OpenError> {
     install_newest_snapshot(stores)?;
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
         stores.log.recovered().clone();
@@ -92,7 +94,7 @@ pub fn recover<S: StateMachine>(stores: &mut Stores<S>) -> Result<Recovered, Ope
 /// # Errors
 ///
 /// If a disk operation fails, or the snapshot is corrupt.
-pub fn install_newest_snapshot<S: StateMachine>(
+pub fn install_newest_snapshot<S: RawStateMachine>(
     stores: &mut Stores<S>,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
     let applied = stores.machine.applied().position.index;
@@ -110,7 +112,7 @@ pub fn install_newest_snapshot<S: StateMachine>(
 
 /// Resets the log to begin after the state. The snapshot up to there is already the newest one. If
 /// the node crashes during the reset, the next start repeats it.
-fn reset_log<S: StateMachine>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
+fn reset_log<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
     let covered = stores.machine.applied();
     stores.log.write(&[LogWrite::Reset(covered.clone())])?;
     stores.machine.finish_install()?;

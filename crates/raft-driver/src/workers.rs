@@ -1,7 +1,7 @@
 //! Opens the five workers of a node, and gives them a common interface.
 
 use raft_core::{Position, Raft, Status, Term, Time};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 
 use crate::apply_worker::ApplyWorker;
 use crate::config::DriverConfig;
@@ -15,7 +15,7 @@ use crate::recovery::{Recovered, Stores, recover};
 use crate::snapshot_worker::SnapshotWorker;
 
 /// The workers of a node.
-pub struct Workers<S: StateMachine> {
+pub struct Workers<S: RawStateMachine> {
     /// Steps the core.
     pub raft: RaftWorker,
     /// Writes the log.
@@ -44,7 +44,7 @@ pub struct Found {
     pub term: Term,
 }
 
-impl<S: StateMachine> Workers<S> {
+impl<S: RawStateMachine> Workers<S> {
     /// Opens a node from its stores, and reports what recovery found.
     ///
     /// # Errors
@@ -205,7 +205,7 @@ impl<R> AnyWorker<R> for LogWorker {
     }
 }
 
-impl<S: StateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
+impl<S: RawStateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
     fn has_work(&self, inboxes: &Inboxes, _now: Time) -> bool {
         self.has_work(&inboxes.apply)
     }

@@ -30,7 +30,7 @@
 //! | Use | For |
 //! |---|---|
 //! | [`ReplicatedNode`] | a state that fits in memory and implements [`Replicated`] |
-//! | [`Builder::open`] | any [`StateMachine`](raft_storage::StateMachine) |
+//! | [`Builder::open`] | any [`RawStateMachine`](raft_storage::RawStateMachine) |
 //! | [`Replica`] | only the [driver](raft_driver) on threads, with your stores and transport |
 
 mod builder;

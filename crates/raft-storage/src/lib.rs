@@ -6,7 +6,7 @@
 //! | [`LogStore`] | the log, the term and the vote | [`memory`], [`segments`], `rocksdb::log` |
 //! | [`SnapshotStore`] | local and received snapshots | [`snapshots`] |
 //! | [`StateStore`] | an ordered map, for a state machine | [`memory`], `rocksdb` |
-//! | [`StateMachine`] | the replicated state | provided by the application |
+//! | [`RawStateMachine`] | the replicated state | provided by the application |
 //!
 //! Segments and snapshots access the file system through the [`files::Files`] trait, so that tests
 //! can substitute one that loses unsynced data in a crash.
@@ -42,5 +42,5 @@ pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
-pub use state_machine::{SnapshotJob, StateMachine, advance};
+pub use state_machine::{RawStateMachine, SnapshotJob, advance};
 pub use state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};

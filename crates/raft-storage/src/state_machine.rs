@@ -11,9 +11,9 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 /// on a clock, random numbers or the iteration order of a hash map.
 ///
 /// Applying need not be durable, because the log is. But after a crash, the machine must recover
-/// the exact state after some applied entry: the data and [`StateMachine::applied`] change
+/// the exact state after some applied entry: the data and [`RawStateMachine::applied`] change
 /// atomically.
-pub trait StateMachine: Send + 'static {
+pub trait RawStateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;
 
@@ -29,7 +29,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies consecutive entries of any kind. Pushes one item per entry onto `replies`: `Some`
     /// for a command, and `None` otherwise. No-ops and membership changes also update
-    /// [`StateMachine::applied`]; see [`advance`].
+    /// [`RawStateMachine::applied`]; see [`advance`].
     ///
     /// `is_awaited` returns whether a client of this node is waiting for an entry's reply. Other
     /// replies are discarded, so the machine may skip expensive work for them. The state must not
@@ -77,7 +77,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Atomically and durably replaces the whole state with a snapshot: a crash leaves either the
     /// old or the new state. The state stays marked as installing until
-    /// [`StateMachine::finish_install`], which the node calls once its log matches the new state. A
+    /// [`RawStateMachine::finish_install`], which the node calls once its log matches the new state. A
     /// node that finds the mark at startup resets its log.
     ///
     /// # Errors

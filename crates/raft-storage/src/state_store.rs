@@ -98,7 +98,7 @@ pub trait StateStore: Send + Sync {
 
     /// Atomically and durably replaces the whole state with a snapshot. Existing views do not
     /// change. The state stays marked as installing until [`StateStore::finish_install`]; see
-    /// [`StateMachine::install`](crate::StateMachine::install).
+    /// [`RawStateMachine::install`](crate::RawStateMachine::install).
     ///
     /// # Errors
     ///

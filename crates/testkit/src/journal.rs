@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
 use raft_storage::{
-    Checkpoint, Keyspace, Mutation, Order, SnapshotJob, SnapshotSink, SnapshotSource, StateMachine,
-    StateStore, StateView, StorageError, advance,
+    Checkpoint, Keyspace, Mutation, Order, RawStateMachine, SnapshotJob, SnapshotSink,
+    SnapshotSource, StateStore, StateView, StorageError, advance,
 };
 
 const META: Keyspace = Keyspace(0);
@@ -31,7 +31,7 @@ pub struct Reply {
 pub struct Journal {
     store: Arc<dyn StateStore>,
     applied: SnapshotMeta,
-    /// How many calls of [`idle`](StateMachine::idle) still have background work to do.
+    /// How many calls of [`idle`](RawStateMachine::idle) still have background work to do.
     pub upkeep: u64,
 }
 
@@ -56,7 +56,7 @@ impl Journal {
     }
 }
 
-impl StateMachine for Journal {
+impl RawStateMachine for Journal {
     type Reply = Reply;
 
     fn applied(&self) -> SnapshotMeta {

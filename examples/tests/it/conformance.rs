@@ -12,7 +12,7 @@ use raft_storage::files::{File, Files, Lock};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::conformance::{LogFixture, MachineFixture, log_store, state_machine};
 use raft_storage::testing::{Failure, Outage, SimFiles};
-use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
+use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
 
 /// A simulated disk.
 struct Disk {

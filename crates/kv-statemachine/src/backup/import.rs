@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Index, Membership, Position, SnapshotMeta};
-use raft_storage::{Order, StateMachine, StateStore, StorageError};
+use raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 
 use super::bolt::Reader;
 use super::{

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
 use raft_storage::{
-    Checkpoint, SnapshotJob, SnapshotSink, SnapshotSource, StateMachine, StateStore, StorageError,
-    advance,
+    Checkpoint, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StateStore,
+    StorageError, advance,
 };
 
 use crate::codec;
@@ -199,7 +199,7 @@ impl KvStateMachine {
     }
 }
 
-impl StateMachine for KvStateMachine {
+impl RawStateMachine for KvStateMachine {
     type Reply = Reply;
 
     fn applied(&self) -> SnapshotMeta {

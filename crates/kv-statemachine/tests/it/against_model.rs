@@ -10,7 +10,7 @@ use kv_statemachine::{
     TxnRequest, check_txn, codec,
 };
 use raft_core::{EntryKind, NodeId, Position, Term};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 
 use crate::support::{Node, Rng, correct_lease_index, random};
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv_statemachine::KvView;
 use raft_core::{Entry, EntryKind};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 
 use crate::support::{Node, Rng, correct_lease_index, membership, random};
 

@@ -9,7 +9,7 @@ use kv_statemachine::{
     WriteCost, check_txn,
 };
 use raft_core::{Entry, Index};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 
 use crate::support::Node;
 

@@ -12,7 +12,7 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::SimFiles;
 use raft_storage::{
-    Checkpoint, Keyspace, Mutation, Order, Scan, SnapshotSource, SnapshotStore, StateMachine,
+    Checkpoint, Keyspace, Mutation, Order, RawStateMachine, Scan, SnapshotSource, SnapshotStore,
     StateStore, StateView, StorageError,
 };
 

@@ -7,7 +7,7 @@ use raft_core::{
 use raft_driver::apply_worker::ApplyWorker;
 use raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
 use raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 use testkit::journal::{Journal, Reply};
 
 use crate::support::disks::Disks;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
 use raft_driver::request::{CallId, Done, NotDone, RequestBody, RequestError, Unknown};
 use raft_driver::{Driver, Fatal, Worker};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 use testkit::journal;
 
 use crate::support::cluster::{ADMITTED_REQUESTS, Cluster};

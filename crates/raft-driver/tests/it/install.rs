@@ -12,7 +12,7 @@ use raft_driver::recovery::{Recovered, Stores, recover};
 use raft_driver::request::{CallId, NotDone, RequestError, Waiter};
 use raft_driver::{DriverLimits, Fatal, Worker};
 use raft_storage::memory::MemoryDisk;
-use raft_storage::{LogWrite, SnapshotStore, StateMachine};
+use raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
 use testkit::Random;
 use testkit::journal::{Journal, Reply};
 

@@ -6,7 +6,7 @@ use raft_core::{
 };
 use raft_driver::request::{CallId, Done, RequestBody, Response};
 use raft_driver::{Driver, DriverConfig, OpenError};
-use raft_storage::{LogWrite, StateMachine};
+use raft_storage::{LogWrite, RawStateMachine};
 use testkit::journal::{Journal, command};
 
 use crate::support::disks::Disks;

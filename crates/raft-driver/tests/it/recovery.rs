@@ -7,7 +7,7 @@ use raft_core::{
 use raft_driver::recovery::{Stores, recover};
 use raft_driver::{Driver, DriverConfig, OpenError, Worker, Workers};
 use raft_storage::memory::MemoryDisk;
-use raft_storage::{LogWrite, StateMachine};
+use raft_storage::{LogWrite, RawStateMachine};
 
 use crate::support::disks::Disks;
 use crate::support::entry;

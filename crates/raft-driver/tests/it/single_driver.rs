@@ -8,7 +8,7 @@ use raft_driver::recovery::Stores;
 use raft_driver::request::{CallId, RequestBody};
 use raft_driver::{Driver, DriverConfig, Worker};
 use raft_net::{Frame, FrameBody, SnapshotChunk, SnapshotHeader, TransportEvent};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 use testkit::journal::{Journal, command};
 
 use crate::support::disks::{Disks, take_snapshot};

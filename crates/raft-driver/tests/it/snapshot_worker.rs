@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft_core::{Event, Membership, NodeId, SnapshotMeta};
 use raft_driver::queues::{ApplyItem, Output, PreparedSnapshot, SnapshotInbox};
 use raft_driver::snapshot_worker::SnapshotWorker;
-use raft_storage::{SnapshotStore, StateMachine};
+use raft_storage::{RawStateMachine, SnapshotStore};
 use testkit::journal::Journal;
 
 use crate::support::disks::{Disks, take_snapshot};

@@ -1,6 +1,6 @@
 //! A replica: the driver's workers on threads, with a transport and a clock.
 //!
-//! A replica runs the [driver](raft_driver) for any [`StateMachine`]. Each worker has a dedicated
+//! A replica runs the [driver](raft_driver) for any [`RawStateMachine`]. Each worker has a dedicated
 //! or a shared thread ([`Threads`]), which sleeps while the worker's inbox is empty and drains the
 //! inbox when it wakes. The Raft worker never blocks on a disk, so other threads run it too; see
 //! `shared.rs`.
@@ -30,7 +30,7 @@ use raft_driver::recovery::Stores;
 use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown};
 use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
 use raft_net::{Transport, TransportEvent};
-use raft_storage::StateMachine;
+use raft_storage::RawStateMachine;
 use tokio::sync::{oneshot, watch};
 
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
@@ -89,7 +89,7 @@ impl<R: Send + 'static> Replica<R> {
     /// # Panics
     ///
     /// If `threads` does not have each worker exactly once.
-    pub fn start<S: StateMachine<Reply = R>>(
+    pub fn start<S: RawStateMachine<Reply = R>>(
         config: &DriverConfig,
         stores: Stores<S>,
         threads: &Threads,

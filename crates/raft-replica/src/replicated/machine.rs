@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use raft_net::MemberStatus;
 use raft_storage::{
-    SnapshotJob, SnapshotSink, SnapshotSource, StateMachine, StorageError, advance,
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, advance,
 };
 
 use super::{Replicated, decode};
@@ -58,7 +58,7 @@ impl<S: Replicated> Machine<S> {
     }
 }
 
-impl<S: Replicated> StateMachine for Machine<S> {
+impl<S: Replicated> RawStateMachine for Machine<S> {
     type Reply = S::Reply;
 
     fn applied(&self) -> SnapshotMeta {
@@ -308,7 +308,7 @@ mod tests {
         }
     }
 
-    impl StateMachine for OnDisk {
+    impl RawStateMachine for OnDisk {
         type Reply = usize;
 
         fn applied(&self) -> SnapshotMeta {

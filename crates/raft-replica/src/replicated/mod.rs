@@ -60,7 +60,7 @@ use machine::{FORMAT, Machine, Reader};
 ///
 /// A new cluster starts from the default state. Every node keeps the state in memory, and the log
 /// and snapshots on disk. For a state that does not fit in memory, implement
-/// [`raft_storage::StateMachine`] instead and use [`Builder::open`].
+/// [`raft_storage::RawStateMachine`] instead and use [`Builder::open`].
 ///
 /// # Versions
 ///

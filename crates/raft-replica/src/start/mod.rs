@@ -28,7 +28,7 @@ use raft_net::tls::Tls;
 use raft_net::{Identity, MemberService};
 use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
+use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
 use tokio::runtime::Handle;
 
 use crate::directory::{self, Owner};
@@ -269,7 +269,7 @@ impl Opened {
     /// # Errors
     ///
     /// See [`StartError`].
-    pub async fn run<S: StateMachine>(
+    pub async fn run<S: RawStateMachine>(
         self,
         machine: S,
         records: Arc<dyn MemberRecords>,
@@ -440,7 +440,7 @@ fn check_restored_members(
 
 /// This node's last position and membership: the log's, or the state's if a crash interrupted a
 /// snapshot installation, since the state will then replace the log.
-fn members_found<S: StateMachine>(stores: &Stores<S>) -> SnapshotMeta {
+fn members_found<S: RawStateMachine>(stores: &Stores<S>) -> SnapshotMeta {
     if stores.machine.install_unfinished() {
         return stores.machine.applied();
     }

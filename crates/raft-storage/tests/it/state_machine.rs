@@ -10,8 +10,8 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::SimFiles;
 use raft_storage::testing::conformance::{MachineFixture, state_machine};
 use raft_storage::{
-    Checkpoint, Keyspace, Mutation, SnapshotJob, SnapshotSink, SnapshotSource, SnapshotStore,
-    StateMachine, StateStore, StateView, StorageError, advance,
+    Checkpoint, Keyspace, Mutation, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource,
+    SnapshotStore, StateStore, StateView, StorageError, advance,
 };
 
 const KEYSPACE: Keyspace = Keyspace(0);
@@ -49,7 +49,7 @@ impl Appender {
     }
 }
 
-impl StateMachine for Appender {
+impl RawStateMachine for Appender {
     type Reply = usize;
 
     fn applied(&self) -> SnapshotMeta {

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
 use raft_core::{Entry, Index, NodeId, SnapshotMeta};
 use raft_storage::{
-    LogReader, LogStore, LogWrite, RecoveredLog, SnapshotJob, SnapshotSink, SnapshotSource,
-    SnapshotStore, StateMachine, StorageError,
+    LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotJob, SnapshotSink,
+    SnapshotSource, SnapshotStore, StorageError,
 };
 
 use crate::checks::Fact;
@@ -192,7 +192,7 @@ impl ObservedMachine {
     }
 }
 
-impl StateMachine for ObservedMachine {
+impl RawStateMachine for ObservedMachine {
     type Reply = Reply;
 
     fn applied(&self) -> SnapshotMeta {

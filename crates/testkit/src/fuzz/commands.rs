@@ -14,7 +14,7 @@ use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term}
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::SimFiles;
-use raft_storage::{SnapshotStore, StateMachine, StorageError};
+use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
 use super::input::Input;
 use super::memory;

@@ -13,7 +13,7 @@ use raft_driver::DriverLimits;
 use raft_driver::fetch_worker::FetchWorker;
 use raft_driver::queues::{FetchInbox, FetchItem, Output};
 use raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
-use raft_storage::{Chunk, LogWrite, SnapshotStore, StateMachine};
+use raft_storage::{Chunk, LogWrite, RawStateMachine, SnapshotStore};
 use testkit::Random;
 use testkit::journal::Journal;
 

@@ -9,7 +9,7 @@ use raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{
-    LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StateMachine, StorageError,
+    LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
 };
 use testkit::journal::{Journal, SPACES};
 

@@ -1,7 +1,7 @@
 //! A state machine that fails at one text and panics at another.
 
 use raft_core::{Entry, EntryKind, Index, SnapshotMeta};
-use raft_storage::{SnapshotJob, SnapshotSource, StateMachine, StorageError};
+use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 use testkit::journal::{Journal, Reply, command};
 
 /// The text at which it fails.
@@ -12,7 +12,7 @@ pub const PANIC: &str = "panic";
 /// A [`Journal`] that can fail and panic.
 pub struct FaultyMachine(pub Journal);
 
-impl StateMachine for FaultyMachine {
+impl RawStateMachine for FaultyMachine {
     type Reply = Reply;
 
     fn applied(&self) -> SnapshotMeta {

@@ -9,12 +9,12 @@ use super::bootstrap;
 use crate::error::StorageError;
 use crate::random::Random;
 use crate::snapshot_store::SnapshotStore;
-use crate::state_machine::{StateMachine, advance};
+use crate::state_machine::{RawStateMachine, advance};
 
 /// Opens a state machine repeatedly on one disk.
 pub trait MachineFixture {
     /// The type of the state machine.
-    type Machine: StateMachine;
+    type Machine: RawStateMachine;
 
     /// Opens the state machine. A new one starts at `bootstrap`. The previous one has already been
     /// dropped.
@@ -181,7 +181,7 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
 }
 
 /// Applies a random number of the next entries.
-fn apply_next<M: StateMachine>(machine: &mut M, log: &[Entry], random: &mut Random) {
+fn apply_next<M: RawStateMachine>(machine: &mut M, log: &[Entry], random: &mut Random) {
     let rest = &log[applied_count(machine)..];
     let batch = &rest[..rest.len().min(random.below(10) as usize + 1)];
     let mut replies = Vec::new();
@@ -194,7 +194,7 @@ fn apply_next<M: StateMachine>(machine: &mut M, log: &[Entry], random: &mut Rand
 }
 
 /// The number of applied entries.
-fn applied_count<M: StateMachine>(machine: &M) -> usize {
+fn applied_count<M: RawStateMachine>(machine: &M) -> usize {
     machine.applied().position.index.0 as usize
 }
 

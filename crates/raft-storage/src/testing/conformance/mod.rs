@@ -8,7 +8,7 @@
 //! | [`LogStore`](crate::LogStore) | [`LogFixture`] | [`log_store`] |
 //! | [`StateStore`](crate::StateStore) | [`StateFixture`] | [`state_store`] |
 //! | [`SnapshotStore`](crate::SnapshotStore) | [`SnapshotFixture`] | [`snapshot_store`] |
-//! | [`StateMachine`](crate::StateMachine) | [`MachineFixture`] | [`state_machine`] |
+//! | [`RawStateMachine`](crate::RawStateMachine) | [`MachineFixture`] | [`state_machine`] |
 //!
 //! The suites run random operations and compare the results with a simple model. If the fixture
 //! supports it, they crash the machine at every operation. A failed check panics with a message
