@@ -11,5 +11,6 @@
 
 pub mod client;
 pub mod compare;
+pub mod engine;
 pub mod load;
 pub mod process;

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bench::compare::{self, Comparison, Results, Selection, Server};
+use bench::engine::{self, Mode};
 use bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
@@ -30,6 +31,8 @@ enum Command {
     Get(GetArgs),
     /// Run the same loads of real clients on Balsa and etcd in turn, and show the ratios
     Compare(CompareArgs),
+    /// Measure the Raft engine alone: three nodes in this process, and commands of 16 bytes
+    Engine(EngineArgs),
 }
 
 fn main() -> ExitCode {
@@ -127,6 +130,19 @@ struct CompareArgs {
     check: bool,
 }
 
+#[derive(Args, Debug)]
+struct EngineArgs {
+    /// How the nodes store and exchange entries
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,durable")]
+    modes: Vec<Mode>,
+    /// The numbers of concurrent clients, each with one write in flight
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256,4096")]
+    clients: Vec<u32>,
+    /// The duration of each measurement in seconds
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "3")]
+    duration: Duration,
+}
+
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum KeyOrder {
     Sequential,
@@ -154,6 +170,10 @@ impl Cli {
                 report(runtime.block_on(load::run(&plan)))
             }
             Command::Compare(args) => runtime.block_on(args.run()),
+            Command::Engine(args) => match args.run() {
+                Ok(table) => finish(&table, true),
+                Err(error) => fail(&error.to_string()),
+            },
         }
     }
 }
@@ -181,6 +201,21 @@ impl LoadArgs {
             call_timeout: self.timeout,
             pids: self.pids.clone(),
         }
+    }
+}
+
+impl EngineArgs {
+    /// Returns a Markdown table. The clients run on all cores, as in a program with `tokio::main`.
+    fn run(&self) -> Result<String, Box<dyn std::error::Error>> {
+        let runtime = Runtime::new()?;
+        let mut table = "| mode | clients | writes/s |\n|---|---|---|".to_owned();
+        for &mode in &self.modes {
+            for &clients in &self.clients {
+                let rate = runtime.block_on(engine::run(mode, clients, self.duration))?;
+                table += &format!("\n| {mode:?} | {clients} | {rate:.0} |").to_lowercase();
+            }
+        }
+        Ok(table)
     }
 }
 

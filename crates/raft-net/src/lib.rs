@@ -21,6 +21,7 @@ pub mod grpc;
 mod handshake;
 #[cfg(feature = "grpc")]
 pub mod listener;
+pub mod local;
 mod members;
 #[cfg(feature = "grpc")]
 pub mod socket;

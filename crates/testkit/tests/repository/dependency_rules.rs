@@ -206,11 +206,18 @@ const RULES: &[Rule] = &[
         ],
         others: WITHOUT_BUILD_TOOLS,
     },
-    // The benchmark uses no code of the nodes that it measures.
+    // The benchmark measures the engine in its own process, but the store only from outside.
     Rule {
         package: "balsa-bench",
         features: DEFAULT_FEATURES,
-        ours: &["balsa-proto"],
+        ours: &[
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
         others: WITHOUT_BUILD_TOOLS,
     },
     // Every crate's tests may use the test kit, so its core must cost nothing to compile.

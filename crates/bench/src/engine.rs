@@ -1,0 +1,92 @@
+//! Measures the Raft engine without the key-value store: three nodes in this process replicate
+//! commands of 16 bytes. Each client is a task on the leader with one write in flight.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use raft_net::local::LocalNetwork;
+use raft_replica::{Replicated, ReplicatedNode};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use crate::process::loopback;
+
+/// How the nodes store and exchange their entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Mode {
+    /// The log in memory, and function calls as the network
+    Memory,
+    /// The log on disk with fsync, and gRPC over loopback
+    Durable,
+}
+
+/// The number of applied commands.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Count(u64);
+
+impl Replicated for Count {
+    type Command = [u8; 16];
+    type Reply = u64;
+
+    fn apply(&mut self, _command: [u8; 16]) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+/// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. The
+/// data directories are in the system's temporary directory.
+///
+/// # Errors
+///
+/// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
+pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Box<dyn Error>> {
+    let (directory, network) = (tempfile::tempdir()?, LocalNetwork::default());
+    let members = ["a", "b", "c"].map(|name| (name, format!("{}:2380", loopback())));
+    let mut nodes = Vec::new();
+    for (name, _) in &members {
+        let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());
+        let network = network.clone();
+        let node = match mode {
+            Mode::Durable => node.data_dir(directory.path().join(name)),
+            Mode::Memory => node
+                .in_memory()
+                .transport(Box::new(move |id, events, _| Ok(network.connect(id, events)))),
+        };
+        nodes.push(Arc::new(node.start().await?));
+    }
+    nodes[0].read(|_| ()).await?;
+    let is_leader = |node: &&Arc<ReplicatedNode<Count>>| Some(node.id()) == nodes[0].leader();
+    let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
+
+    let (is_over, began, mut tasks) =
+        (Arc::new(AtomicBool::new(false)), Instant::now(), JoinSet::new());
+    for _ in 0..clients {
+        let (leader, is_over) = (Arc::clone(leader), Arc::clone(&is_over));
+        tasks.spawn(async move {
+            let mut writes = 0_u64;
+            while !is_over.load(Ordering::Relaxed) {
+                leader.write([7; 16]).await?;
+                writes += 1;
+            }
+            Ok::<_, raft_replica::ReplicationError>(writes)
+        });
+    }
+    tokio::time::sleep(duration).await;
+    is_over.store(true, Ordering::Relaxed);
+    let writes = tasks.join_all().await.into_iter().sum::<Result<u64, _>>()?;
+    let rate = writes as f64 / began.elapsed().as_secs_f64();
+
+    for node in &nodes {
+        let applied = node.read(|count| count.0).await?;
+        if applied != writes {
+            return Err(format!("{writes} writes were acknowledged, but {applied} applied").into());
+        }
+    }
+    for node in nodes {
+        node.stop().await;
+    }
+    Ok(rate)
+}
