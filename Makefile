@@ -140,6 +140,7 @@ sim: ## Simulate SEEDS (200) clusters from FIRST_SEED (1) for five minutes each,
 		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
 		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
 	done
+	$(SIM) exactly-once --first-seed $(FIRST_SEED) --seeds $(SEEDS)
 	$(SIM) explore
 
 instructions: announce ## Count the instructions of a put and of a get; fail if they have grown by over 10 %

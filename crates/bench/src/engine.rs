@@ -55,16 +55,16 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
                 .in_memory()
                 .transport(Box::new(move |id, events, _| Ok(network.connect(id, events)))),
         };
-        nodes.push(Arc::new(node.start().await?));
+        nodes.push(node.start().await?);
     }
     nodes[0].read(|_| ()).await?;
-    let is_leader = |node: &&Arc<ReplicatedNode<Count>>| Some(node.id()) == nodes[0].leader();
+    let is_leader = |node: &&ReplicatedNode<Count>| Some(node.id()) == nodes[0].leader();
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
 
     let (is_over, began, mut tasks) =
         (Arc::new(AtomicBool::new(false)), Instant::now(), JoinSet::new());
     for _ in 0..clients {
-        let (leader, is_over) = (Arc::clone(leader), Arc::clone(&is_over));
+        let (leader, is_over) = (leader.clone(), Arc::clone(&is_over));
         tasks.spawn(async move {
             let mut writes = 0_u64;
             while !is_over.load(Ordering::Relaxed) {

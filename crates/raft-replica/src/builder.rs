@@ -1,6 +1,7 @@
 //! The builder for a node that runs any state machine.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,14 +27,19 @@ use crate::start::{self, Opened};
 /// node `default` of the cluster `etcd-cluster`. The stores, the transport and the observer can be
 /// replaced.
 ///
-/// For a [`Replicated`](crate::Replicated) state `S`, begin with
-/// [`ReplicatedNode::builder`](crate::ReplicatedNode::builder). For any other state machine, begin
-/// with [`Builder::new`] and continue with [`Builder::open`].
-#[derive(Default)]
+/// For a [`StateMachine`](crate::StateMachine) `S`, begin with
+/// [`ReplicatedNode::builder`](crate::ReplicatedNode::builder). For a
+/// [`RawStateMachine`](raft_storage::RawStateMachine), begin with [`Builder::new`] and continue with
+/// [`Builder::open`].
 pub struct Builder<S = ()> {
     pub(crate) settings: Settings,
-    /// The initial state of a new cluster.
-    pub(crate) initial_state: S,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S> Default for Builder<S> {
+    fn default() -> Builder<S> {
+        Builder { settings: Settings::default(), machine: PhantomData }
+    }
 }
 
 impl Builder {
@@ -121,7 +127,7 @@ impl<S> Builder<S> {
 
     /// Makes the node manage its own membership, in the cluster that has a member at one of these
     /// addresses, such as `10.0.0.1:2380`. It needs a unique [name](Builder::name) and
-    /// [its own address](Builder::advertise_peer), and ignores the initial members.
+    /// [its own address](Builder::address), and ignores the initial members.
     ///
     /// - With an empty directory, the node is added as a learner, catches up and is promoted.
     /// - If a member has its name but has been silent for five election timeouts, the node replaces
@@ -294,8 +300,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// How long a write, a read or a membership change may take, including retries while there is
-    /// no leader; 7 seconds by default.
+    /// How long a write, a read or a membership change may take, including retries; 7 seconds by
+    /// default. With [`Duration::MAX`] a write is retried until its outcome is known.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.settings.request_timeout = timeout;
         self

@@ -347,6 +347,11 @@ pub fn state_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(STATE)
 }
 
+/// Creates [`state_dir`] if it does not exist.
+pub(crate) fn create_state_dir(data_dir: &Path) -> Result<(), StorageError> {
+    files(&state_dir(data_dir)).map(drop)
+}
+
 /// Caps a buffer of `bytes` at the file system's size divided by `divisor`; the cap is at least 1
 /// MiB.
 pub fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {

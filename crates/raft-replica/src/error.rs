@@ -20,6 +20,9 @@ pub enum StartError {
     /// A directory cannot be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// The function that opens the state machine has failed.
+    #[error("cannot open the state machine: {0}")]
+    StateMachine(raft_machine::BoxError),
     /// The replica cannot start from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),

@@ -1,7 +1,8 @@
-//! Runs any state machine as a member of a Raft cluster: threads, a data directory, a transport,
-//! bootstrapping and joining, membership changes and retries.
+//! Replicates your own state machine with Raft. You write the function that applies a command; the
+//! node brings the log on disk, the network, joining, forwarding, retries and snapshots. A write is
+//! acknowledged only after a majority has synced it to disk, and is applied exactly once.
 //!
-//! ```no_run
+//! ```
 //! use raft_replica::{Replicated, ReplicatedNode};
 //! use serde::{Deserialize, Serialize};
 //!
@@ -18,20 +19,75 @@
 //!     }
 //! }
 //!
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let node = ReplicatedNode::<Counter>::builder().data_dir("./data").start().await?;
-//! println!("{}", node.write(5).await?);
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! # let directory = directory.path();
+//! let node = ReplicatedNode::<Counter>::builder().data_dir(directory).start().await?;
+//! assert_eq!(node.write(5).await?, 5);
+//! assert_eq!(node.read(|counter| counter.0).await?, 5);
+//! node.stop().await;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! There are three levels, each built on the next:
+//! The package is `balsa-raft-replica`. The example also needs `serde` with the feature `derive`, and
+//! an async runtime such as `tokio`.
 //!
-//! | Use | For |
+//! | To | Use |
 //! |---|---|
-//! | [`ReplicatedNode`] | a state that fits in memory and implements [`Replicated`] |
-//! | [`Builder::open`] | any [`RawStateMachine`](raft_storage::RawStateMachine) |
-//! | [`Replica`] | only the [driver](raft_driver) on threads, with your stores and transport |
+//! | keep the state in memory | [`Replicated`], [`Builder::start`] |
+//! | keep it in SQLite, redb or files | [`StateMachine`], [`Builder::start_with`] |
+//! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
+//! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
+//! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
+//! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
+//!
+//! # A cluster
+//!
+//! The first node bootstraps the cluster. Every other node needs the address of one member:
+//!
+//! ```no_run
+//! # use raft_replica::{ReplicatedNode, StartError, StateMachine};
+//! # async fn run<Counter: StateMachine + Default>() -> Result<(), StartError> {
+//! let node = |name| ReplicatedNode::<Counter>::builder().name(name).data_dir("./data");
+//! // On the first machine:
+//! let a = node("a").address("10.0.0.1:2380").start().await?;
+//! // On the second:
+//! let b = node("b").address("10.0.0.2:2380").join(["10.0.0.1:2380"]).start().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A node that has lost its disk replaces itself when it is started with [`Builder::join`]. So once
+//! the cluster runs, let the first node join too: with an empty directory and no `join`, it would
+//! bootstrap a second cluster. With [`Builder::bootstrap_member`], all nodes can use the same
+//! settings from the start. The peer port has no authentication without [`Builder::peer_tls`].
+//!
+//! # Metrics and traces
+//!
+//! Install a recorder for the [`metrics`] crate before the node starts. Every metric has the label
+//! `member`, with the node's name.
+//!
+//! | Metric | Meaning |
+//! |---|---|
+//! | `raft_has_leader`, `raft_is_leader`, `raft_term`, `raft_applied_index` | the node's status |
+//! | `raft_commands_total`, `raft_commands_failed_total` | commands written through this node |
+//! | `raft_write_retries_total`, `raft_write_duplicates_total` | repeated attempts; those that had already been applied |
+//! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency; concurrent writes may share an entry, and count once |
+//! | `raft_log_write_duration_seconds`, `raft_apply_duration_seconds` | time for one log write with its fsync; for one batch |
+//! | `raft_snapshots_taken_total`, `raft_snapshots_installed_total` | own and received snapshots |
+//! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
+//!
+//! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
+//! children of the caller's span, and `apply`, `prepare_snapshot` and `restore_snapshot`. To follow
+//! a write through all members, run it in a [`Trace`] and collect its [`Span`]s with an [`Observer`].
+//!
+//! # Lower levels
+//!
+//! [`Builder::open`] runs a [`RawStateMachine`](raft_storage::RawStateMachine), which sees raw log
+//! entries and has no exactly-once writes. [`Replica`] is only the [driver](raft_driver) on threads,
+//! with your own stores and transport.
 
 mod builder;
 pub mod directory;
@@ -50,11 +106,16 @@ pub use node::{
     MemberRecords, NodeHandle, NodeObserver, RETRY_BACKOFF, RunningNode, SnapshotOffer,
     lacks_leader,
 };
+pub use raft_machine::{
+    Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
+};
 pub use replica::{
     CallError, Ending, EventSink, Guard, Leadership, Observer, Replica, ReplicaHandle, Span,
     TRACE_TARGET, Threads, Trace, Unobserved,
 };
-pub use replicated::{Replicated, ReplicatedNode, ReplicationError};
+#[cfg(feature = "testing")]
+pub use replicated::testing;
+pub use replicated::{ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, TransportFactory};
 pub use start::{Opened, StartReport, Started, random};

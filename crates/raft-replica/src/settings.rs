@@ -20,6 +20,9 @@ use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
 
+/// The peer URL of a node that was given none, as in etcd.
+pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
 /// The settings of a node. The methods of the [`Builder`](crate::Builder) describe them.
 pub struct Settings {
     /// The member's name.
@@ -44,6 +47,8 @@ pub struct Settings {
     pub(crate) advertised: Vec<String>,
     /// With `None`, TLS is required if the node has certificates for peers.
     pub(crate) listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
+    /// Whether the node listens at its own peer URLs if `listen_peer` is empty.
+    pub(crate) listens_at_own_urls: bool,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) pre_vote: bool,
     pub(crate) raft_limits: Limits,
@@ -52,6 +57,7 @@ pub struct Settings {
     pub(crate) driver_limits: DriverLimits,
     pub(crate) request_timeout: Duration,
     pub(crate) max_command_bytes: usize,
+    pub(crate) reply_table_bytes: u64,
     pub(crate) threads: Threads,
     pub(crate) log: LogLocation,
     pub(crate) snapshot_store: Option<Arc<dyn SnapshotStore>>,
@@ -127,6 +133,7 @@ impl Default for Settings {
             stores_initial_member_names: true,
             advertised: Vec::new(),
             listen_peer: Vec::new(),
+            listens_at_own_urls: false,
             peer_options: Options::default(),
             election_timeout: config.election_timeout,
             heartbeat_interval: config.heartbeat_interval,
@@ -138,6 +145,7 @@ impl Default for Settings {
             driver_limits: DriverLimits::default(),
             request_timeout: Duration::from_secs(7),
             max_command_bytes: 1536 * 1024,
+            reply_table_bytes: 32 << 20,
             names: &SettingNames::BUILDER_METHODS,
             disk_reserve: DiskReserve::default(),
             threads: Threads::default(),
@@ -194,7 +202,7 @@ impl Settings {
         if !self.initial_members.is_empty() {
             return self.initial_members.clone();
         }
-        let peer_urls = vec!["http://localhost:2380".to_owned()];
+        let peer_urls = vec![DEFAULT_PEER_URL.to_owned()];
         vec![InitialMember { name: self.name.clone(), peer_urls }]
     }
 
@@ -273,15 +281,19 @@ impl Settings {
 
     /// Checks that this node has certificates, if it needs them to reach an initial member.
     fn check_peer_tls(&self) -> Result<(), StartError> {
-        let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
         let members = self.initial_members.iter().chain(&self.relocated);
-        for url in members.flat_map(|member| &member.peer_urls).chain(&self.join_urls) {
-            if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
-                return Err(StartError::Config(format!(
-                    "{url} needs TLS between peers: set {}",
-                    self.names.peer_tls
-                )));
-            }
+        let mut urls = members.flat_map(|member| &member.peer_urls).chain(&self.join_urls);
+        urls.try_for_each(|url| self.check_tls_for(url))
+    }
+
+    /// Checks that this node has certificates, if a peer URL needs them.
+    pub(crate) fn check_tls_for(&self, url: &str) -> Result<(), StartError> {
+        let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
+        if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
+            let setting = self.names.peer_tls;
+            return Err(StartError::Config(format!(
+                "{url} needs TLS between peers: set {setting}"
+            )));
         }
         Ok(())
     }

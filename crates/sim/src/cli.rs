@@ -13,6 +13,7 @@ use raft_core::{NodeId, Time};
 use crate::bench::BenchArgs;
 #[cfg(feature = "planted-bugs")]
 use crate::bug_search::{SearchOptions, search_for_bugs};
+use crate::exactly_once::ExactlyOnceArgs;
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::{self, Mutation};
 use crate::options::{LONG_CHAOS, Options, format_numbers, parse_numbers};
@@ -42,6 +43,8 @@ enum Command {
     Bench(BenchArgs),
     /// Model-check the Raft core: explore the bounded state space of small clusters.
     Explore(explore::cli::Explore),
+    /// Simulate retried writes to an application's state machine, and check that none applies twice.
+    ExactlyOnce(ExactlyOnceArgs),
     /// Plant each known bug and print the first seed that catches it.
     #[cfg(feature = "planted-bugs")]
     Bugs(BugsArgs),
@@ -172,6 +175,7 @@ impl Cli {
             Command::Shrink(args) => args.run(out)?,
             Command::Bench(args) => args.run(out)?,
             Command::Explore(args) => args.run(out)?,
+            Command::ExactlyOnce(args) => args.run(out)?,
             #[cfg(feature = "planted-bugs")]
             Command::Bugs(args) => args.run(out)?,
             #[cfg(not(feature = "planted-bugs"))]

@@ -23,6 +23,7 @@
 //! | [`rng`], [`queue`], [`trace`], [`counts`] | RNG, event queue, trace, coverage counters |
 //! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running and reporting seeds |
 //! | [`explore`] | a bounded model checker for the Raft core |
+//! | [`exactly_once`] | a smaller simulation, of retried writes to an application's state machine |
 //!
 //! A run has two phases. During the *chaos phase* faults are injected. During the *recovery phase*
 //! the cluster must prove its liveness. Safety is checked throughout.
@@ -37,6 +38,7 @@ pub mod bug_search;
 pub mod checks;
 pub mod cli;
 pub mod counts;
+pub mod exactly_once;
 pub mod explore;
 pub mod faults;
 pub mod linearizability;

@@ -6,9 +6,10 @@ use std::{env, fs};
 
 /// The files that define the planted bugs, one per crate, in the order in which a row lists their
 /// names.
-const PLANTED: [&str; 5] = [
+const PLANTED: [&str; 6] = [
     "crates/raft-core/src/planted.rs",
     "crates/raft-driver/src/planted.rs",
+    "crates/raft-machine/src/planted.rs",
     "crates/raft-storage/src/planted.rs",
     "crates/kv-statemachine/src/planted.rs",
     "crates/sim/src/mutation.rs",

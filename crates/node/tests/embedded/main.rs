@@ -5,7 +5,6 @@ mod leaks;
 mod leases;
 mod locks;
 mod members;
-mod replicated;
 mod single;
 mod space;
 mod stalls;

@@ -20,7 +20,7 @@ use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName
 use raft_driver::join::{self, Decision};
 use raft_driver::leader_priority::LeaderPriority;
 use raft_driver::request::{NotDone, RequestError};
-use raft_net::grpc::{ChangeCall, request_change};
+use raft_net::grpc::{ChangeCall, request_change, request_join};
 use raft_net::{
     ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, JoinFuture, JoinRequest,
     JoinStatus, MemberChange, MemberService, MemberStatus,
@@ -143,6 +143,11 @@ impl<R: Send + 'static> NodeHandle<R> {
             let max_learners = self.policy.max_learners;
             let cluster = join::Cluster { status: &status, members: &members, max_learners };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
+                Decision::Respond(JoinStatus::Voter | JoinStatus::Learner)
+                    if membership::members(&status.membership)[&request.member].name.is_empty() =>
+                {
+                    vec![Step::SetContext { id: request.member, context: membership::encode(&own) }]
+                }
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
             };
@@ -151,7 +156,7 @@ impl<R: Send + 'static> NodeHandle<R> {
                     Step::AddLearner { id, .. } => ("add as learner", id),
                     Step::Promote(id) => ("promote", id),
                     Step::Remove(id) => ("remove, since it is gone and replaced", id),
-                    Step::SetContext { id, .. } => ("change address", id),
+                    Step::SetContext { id, .. } => ("set name and address", id),
                     _ => continue,
                 };
                 let (member, urls) = (format!("{member:x}"), own.peer_urls.join(","));
@@ -167,6 +172,39 @@ impl<R: Send + 'static> NodeHandle<R> {
             if self.replica.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
             }
+        }
+    }
+
+    /// Records this node's name in the membership, if it was added by its address alone.
+    pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
+        while !self.replica.has_ended() && self.transport.strong_count() > 0 {
+            let Status { membership, leader, .. } = self.replica.status();
+            let members = membership::members(&membership);
+            if members.get(&self.member).is_some_and(|own| !own.name.is_empty()) {
+                return;
+            }
+            if members.iter().any(|(id, other)| *id != self.member && other.name == name) {
+                return tracing::warn!(name, "another member has this node's name");
+            }
+            let storage_id = membership.members.get(&self.member).and_then(|own| own.storage_id);
+            let leader = peers(&membership).into_iter().find(|peer| Some(peer.id) == leader);
+            if let (Some(storage_id), Some(leader)) = (storage_id, leader) {
+                let request = JoinRequest {
+                    cluster: self.cluster,
+                    member: self.member,
+                    storage_id,
+                    name: name.clone(),
+                    peer_urls: members[&self.member].peer_urls.clone(),
+                    wants_vote: false,
+                    is_relocated: false,
+                };
+                for address in &leader.addresses {
+                    // The membership will show whether this has succeeded.
+                    let (options, timeout) = (&self.peer_options, self.election_timeout * 5);
+                    let _ = request_join(options, address, request.clone(), timeout).await;
+                }
+            }
+            self.sleep(self.election_timeout / 4).await;
         }
     }
 

@@ -139,7 +139,7 @@ pub fn lacks_leader(error: CallError) -> bool {
 }
 
 /// Whether a request was certainly not executed because a queue was full, here or on the leader.
-fn is_overload(error: CallError) -> bool {
+pub(crate) fn is_overload(error: CallError) -> bool {
     let overloaded = RequestError::NotDone(NotDone::Rejected(Rejection::Overloaded));
     matches!(error, CallError::TooMany(_)) || error == CallError::Request(overloaded)
 }

@@ -18,6 +18,7 @@ use crate::replica::{Ending, Replica};
 use crate::runtime::NodeRuntime;
 
 pub(crate) use changes::NodeMemberService;
+pub(crate) use handle::is_overload;
 pub use handle::{MemberRecords, NodeHandle, RETRY_BACKOFF, lacks_leader};
 pub use observer::{NodeObserver, SnapshotOffer};
 

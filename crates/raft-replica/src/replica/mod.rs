@@ -398,7 +398,7 @@ impl<R> Drop for WakeRaft<'_, R> {
 }
 
 /// Yields once to the other ready tasks on this thread, in any async runtime.
-async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut have_run = false;
     poll_fn(|context| {
         if std::mem::replace(&mut have_run, true) {

@@ -95,7 +95,7 @@ impl Trace {
         lock(&self.times).1
     }
 
-    fn current() -> Option<Arc<Trace>> {
+    pub(crate) fn current() -> Option<Arc<Trace>> {
         CURRENT.try_with(Clone::clone).ok().flatten()
     }
 }

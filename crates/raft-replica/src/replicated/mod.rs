@@ -1,166 +1,65 @@
-//! Replicates a user-defined state.
+//! A complete node for an application's [`StateMachine`].
 //!
 //! ```text
-//!   ReplicatedNode ── write ──▶ encode ──▶ (the log) ──▶ Machine ── apply ──▶ the state
-//!          ▲                                                │                  │
-//!          └───────────────── reply ────────────────────────┘                  │
-//!          └───────────────── read ────────────────────────────────────────────┘
+//!   ReplicatedNode ── write ──▶ group, retry ──▶ (the log) ──▶ Machine ── apply ──▶ the state
+//!          ▲                                                      │                    │
+//!          └──────────────────────── reply ───────────────────────┘                    │
+//!          └──────────────────────── read ─────────────────────────────────────────────┘
 //! ```
 
 mod machine;
+mod start;
+mod telemetry;
+#[cfg(feature = "testing")]
+pub mod testing;
+mod writes;
 
-use std::collections::BTreeMap;
-use std::error::Error;
 use std::fmt::Display;
-use std::net::ToSocketAddrs;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use raft_core::NodeId;
+use raft_core::{Index, NodeId, RoleName, Term};
 use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_net::socket::ListenAddress;
-use raft_net::{ChangeFailure, MemberChange, MemberStatus, PeerAddress};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use raft_machine::{Commands, Outcome, StateMachine};
+use raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use tracing::{Instrument, debug_span};
 
 use crate::builder::Builder;
-use crate::directory::{self, DiskSpaceSource as _};
-use crate::error::StartError;
+use crate::membership;
 use crate::node::{MemberRecords as _, RunningNode};
-use crate::replica::{CallError, Ending, ReplicaHandle};
-use crate::runtime::NodeRuntime;
-use crate::settings::LogLocation;
-use crate::{membership, start};
+use crate::replica::{CallError, Ending, Leadership, ReplicaHandle};
 
-use machine::{FORMAT, Machine, Reader};
+use machine::SharedState;
+use telemetry::Metrics;
+use writes::Writes;
 
-/// A replicated state. Every node applies the same commands to it, in the same order. Start a
-/// [`ReplicatedNode`] to run it.
-///
-/// ```
-/// use serde::{Deserialize, Serialize};
-///
-/// #[derive(Clone, Default, Serialize, Deserialize)]
-/// struct Counter {
-///     total: u64,
-/// }
-///
-/// #[derive(Serialize, Deserialize)]
-/// struct Add(u32);
-///
-/// impl raft_replica::Replicated for Counter {
-///     type Command = Add;
-///     type Reply = u64;
-///
-///     fn apply(&mut self, Add(amount): Add) -> u64 {
-///         self.total += u64::from(amount);
-///         self.total
-///     }
-/// }
-/// ```
-///
-/// A new cluster starts from the default state. Every node keeps the state in memory, and the log
-/// and snapshots on disk. For a state that does not fit in memory, implement
-/// [`raft_storage::RawStateMachine`] instead and use [`Builder::open`].
-///
-/// # Versions
-///
-/// Commands and states are encoded with [postcard](https://docs.rs/postcard), which does not write
-/// field names. Old commands stay in the log, where later versions of the program read them, so
-/// change the types only by appending enum variants. A node that finds an unknown command stops and
-/// asks to be upgraded. Upgrade all nodes before any of them writes a new command.
-///
-/// The effect of a command and the default state must never change: a restart replays the log since
-/// the newest snapshot, and nodes take their snapshots at different entries. Add a new command
-/// instead.
-///
-/// To change the type of the state, implement [`Replicated::restore`] so that it also reads the
-/// previous version's snapshots.
-pub trait Replicated:
-    Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static
-{
-    /// A change of the state.
-    type Command: Serialize + DeserializeOwned + Send + 'static;
+/// The maximum size of an idempotency key.
+const MAX_KEY_BYTES: usize = 1024;
 
-    /// The result of a command, for the caller who wrote it.
-    type Reply: Send + 'static;
-
-    /// Applies a command.
-    ///
-    /// This must be deterministic, or the nodes will diverge: the result may depend only on the
-    /// state and the command, not on a clock, random numbers or the order of a `HashMap`. Put such
-    /// values into the command. Report an invalid command in the reply: a panic stops this node,
-    /// and every other node that applies the command.
-    fn apply(&mut self, command: Self::Command) -> Self::Reply;
-
-    /// Encodes the state for a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// If the encoding does not support a type in the state. Then there is no snapshot, and the log
-    /// grows.
-    fn snapshot(&self) -> Result<Vec<u8>, Box<dyn Error + Send + Sync>> {
-        encode(self)
-    }
-
-    /// Decodes the state of a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// If the snapshot cannot be decoded. The node then fails to start.
-    fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        decode(snapshot)
-    }
-}
-
-fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Box<dyn Error + Send + Sync>> {
-    Ok(postcard::to_stdvec(value)?)
-}
-
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Box<dyn Error + Send + Sync>> {
-    match postcard::take_from_bytes(bytes)? {
-        (value, []) => Ok(value),
-        // A later version wrote more fields.
-        (_, rest) => Err(format!("{} bytes are left over", rest.len()).into()),
-    }
-}
-
-/// A running node of a [`Replicated`] state. Put it into an [`Arc`] to share it
-/// among tasks.
+/// A running node of a [`StateMachine`]. Clones are handles to the same node.
 ///
-/// Every node of the cluster accepts writes and reads. Dropping a node stops it immediately, as in
-/// a crash; no acknowledged write is lost.
-///
-/// ```no_run
-/// # use serde::{Deserialize, Serialize};
-/// # #[derive(Clone, Default, Serialize, Deserialize)]
-/// # struct Counter { total: u64 }
-/// # #[derive(Serialize, Deserialize)]
-/// # struct Add(u32);
-/// # impl raft_replica::Replicated for Counter {
-/// #     type Command = Add;
-/// #     type Reply = u64;
-/// #     fn apply(&mut self, Add(amount): Add) -> u64 {
-/// #         self.total += u64::from(amount);
-/// #         self.total
-/// #     }
-/// # }
-/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-/// let node = raft_replica::ReplicatedNode::<Counter>::builder().data_dir("./data").start().await?;
-/// let total = node.write(Add(5)).await?;
-/// assert!(node.read(|counter| counter.total).await? >= total);
-/// node.stop().await;
-/// # Ok(())
-/// # }
-/// ```
-pub struct ReplicatedNode<S: Replicated> {
-    running: RunningNode<S::Reply>,
-    state: Reader<S>,
-    /// The maximum size of an encoded command, in bytes.
+/// Every node of the cluster accepts writes and reads. Dropping the last clone stops the node
+/// without a leader transfer, as in a crash; no acknowledged write is lost. The
+/// [crate's front page](crate) has an example.
+pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
+
+struct Inner<S: StateMachine> {
+    running: RunningNode<Outcome<S::Reply>>,
+    state: Arc<SharedState<S>>,
+    writes: Mutex<Writes<S::Reply>>,
+    metrics: Arc<Metrics>,
     max_command_bytes: usize,
 }
 
-/// Why a write, a read or a membership change failed, grouped by what the caller must do.
+impl<S: StateMachine> Clone for ReplicatedNode<S> {
+    fn clone(&self) -> ReplicatedNode<S> {
+        ReplicatedNode(Arc::clone(&self.0))
+    }
+}
+
+/// Why a call failed, grouped by what the caller must do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReplicationError {
     /// The request was not executed and will not be. Retry it, on this node or another.
     #[error(transparent)]
@@ -168,9 +67,21 @@ pub enum ReplicationError {
     /// The request was not executed, and a retry would fail again.
     #[error("not done: {0}")]
     Rejected(String),
-    /// The request may have been executed, or may still be. Check before a retry.
+    /// The request may have been executed, or may still be: the cluster did not respond within the
+    /// [request timeout](Builder::request_timeout), or this node stopped. A write with an
+    /// [idempotency key](ReplicatedNode::write_with_key) is safe to repeat. Otherwise read the state
+    /// before a retry.
     #[error(transparent)]
     Unknown(CallError),
+    /// The write may have been applied once, and is not retried any more: the
+    /// [reply table](Builder::reply_table_bytes) has since evicted newer writes. Read the state to
+    /// find out.
+    #[error("the outcome is unknown: the write is older than the cluster's table of replies")]
+    Expired,
+    /// The write was applied once, but a retry could not decode its stored reply. Make the type of
+    /// replies survive a round trip through postcard.
+    #[error("the write was applied, but its stored reply cannot be decoded")]
+    UnreadableReply,
 }
 
 impl From<CallError> for ReplicationError {
@@ -187,7 +98,11 @@ impl From<CallError> for ReplicationError {
     }
 }
 
-impl<S: Replicated> ReplicatedNode<S> {
+const STOPPED: ReplicationError =
+    ReplicationError::NotDone(CallError::Request(RequestError::NotDone(NotDone::Stopping)));
+
+/// Writes.
+impl<S: StateMachine> ReplicatedNode<S> {
     /// A builder with the default settings.
     pub fn builder() -> Builder<S> {
         Builder::default()
@@ -196,77 +111,204 @@ impl<S: Replicated> ReplicatedNode<S> {
     /// Replicates a command through the leader. Returns its reply when it is durable on a majority
     /// and applied on this node.
     ///
-    /// Without a leader it is retried until the timeout of a request
-    /// ([`Builder::request_timeout`]).
+    /// The call retries across lost messages and leader changes until the
+    /// [request timeout](Builder::request_timeout), and the command is **applied exactly once** if
+    /// it succeeds. If it is dropped, the command is applied once or not at all. Concurrent writes
+    /// are applied in any order.
     ///
     /// # Errors
     ///
     /// See [`ReplicationError`].
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
-        let encoded = encode(&command).and_then(|bytes| {
-            // A command that cannot be decoded would stop every node.
-            decode::<S::Command>(&bytes)?;
-            Ok(bytes)
-        });
-        let encoded = encoded.map_err(|error| {
-            ReplicationError::Rejected(format!(
-                "the command cannot be encoded and decoded: {error}"
-            ))
-        })?;
-        if encoded.len() > self.max_command_bytes {
-            return Err(ReplicationError::Rejected(format!(
-                "command of {} bytes exceeds the limit of {}: write less at once, or raise \
-                 `Builder::max_command_bytes`",
-                encoded.len(),
-                self.max_command_bytes
-            )));
-        }
-        Ok(self.running.handle.write(FORMAT, encoded.into(), None).await?)
+        let command = self.encode([command])?;
+        self.0.write_one(command).instrument(debug_span!("write")).await
     }
 
-    /// Reads the state linearizably: it includes every write that any node has acknowledged.
+    /// Like [`ReplicatedNode::write`], but applies the command only if no write with this key was
+    /// applied before, through any node. Otherwise it returns that write's reply, even if the
+    /// commands differ. So a client can repeat its request elsewhere after this process has crashed.
     ///
-    /// This node applies no command until `read` returns, so clone whatever takes long to process.
-    /// `read` must not read the node again, which would deadlock.
+    /// A key has at most 1,024 bytes. It is remembered until it is evicted from the
+    /// [reply table](Builder::reply_table_bytes): by default for the next 100,000 keys, if a key and
+    /// its reply take up to 100 bytes. After that, a write with the same key is applied again.
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`]; it is never [`ReplicationError::Unknown`].
+    /// See [`ReplicationError`]. It describes this call, not earlier ones with the same key.
+    pub async fn write_with_key(
+        &self,
+        key: impl AsRef<[u8]>,
+        command: S::Command,
+    ) -> Result<S::Reply, ReplicationError> {
+        let key = key.as_ref().to_vec();
+        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+            let why = format!("a key must have 1 to {MAX_KEY_BYTES} bytes, not {}", key.len());
+            return Err(ReplicationError::Rejected(why));
+        }
+        let write = self.0.replicate(self.encode([command])?, 1, Some(key));
+        write.instrument(debug_span!("write")).await?.pop().ok_or(ReplicationError::UnreadableReply)
+    }
+
+    /// Like [`ReplicatedNode::write`], for several commands. All or none are applied, in order and
+    /// with no other command or read in between. Returns a reply for each.
+    ///
+    /// # Errors
+    ///
+    /// See [`ReplicationError`]. [`Builder::max_command_bytes`] limits the whole batch.
+    pub async fn write_batch(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let mut count = 0;
+        let commands = self.encode(commands.into_iter().inspect(|_| count += 1))?;
+        self.0.replicate(commands, count, None).instrument(debug_span!("write", count)).await
+    }
+
+    fn encode(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Commands, ReplicationError> {
+        let why = match Commands::encode(commands) {
+            Ok(encoded) if encoded.size_bytes() <= self.0.max_command_bytes => return Ok(encoded),
+            Ok(encoded) => format!(
+                "write of {} bytes exceeds the limit of {}: write less at once, or raise \
+                 `Builder::max_command_bytes`",
+                encoded.size_bytes(),
+                self.0.max_command_bytes
+            ),
+            Err(error) => format!("the command cannot be encoded and decoded: {error}"),
+        };
+        Err(ReplicationError::Rejected(why))
+    }
+}
+
+/// Reads, and waiting for changes.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// Reads the state linearizably: it includes every write that any node has acknowledged.
+    ///
+    /// `read` runs on the caller's thread, and this node applies no command until it returns. For
+    /// slow work, clone the data or begin a read transaction, and return that. `read` must not read
+    /// the node again, which would deadlock.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::NotDone`] if there is no quorum, or the node has stopped.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        self.running.handle.read_index().await?;
+        let began = Instant::now();
+        self.0.running.handle.read_index().instrument(debug_span!("read")).await?;
+        self.0.metrics.read_seconds.record(began.elapsed());
         self.read_local(read)
     }
 
-    /// Reads the local state, which may be stale, without contacting other nodes. The rules of
-    /// [`ReplicatedNode::read`] apply to `read`.
+    /// Reads the local state, which may be stale, without contacting other nodes. It blocks while a
+    /// batch is applied or a snapshot is restored. The rules of [`ReplicatedNode::read`] apply.
     ///
     /// # Errors
     ///
-    /// If applying a command has panicked.
+    /// If the node has stopped.
     pub fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        let stopping = CallError::Request(RequestError::NotDone(NotDone::Stopping));
-        self.state.read(read).ok_or(ReplicationError::NotDone(stopping))
+        self.0.state.read(|applier| read(applier.state())).ok_or(STOPPED)
     }
 
+    /// Waits until `check` returns `Some` for the local state, and returns that value. It is called
+    /// at once and after each batch, as in [`ReplicatedNode::read_local`], so it may miss a state
+    /// that lasts only briefly. There is no timeout.
+    ///
+    /// # Errors
+    ///
+    /// If the node stops first.
+    pub async fn wait_for<T>(
+        &self,
+        mut check: impl FnMut(&S) -> Option<T>,
+    ) -> Result<T, ReplicationError> {
+        loop {
+            let seen = self.applied_index();
+            if let Some(found) = self.read_local(&mut check)? {
+                return Ok(found);
+            }
+            self.changed_after(seen).await?;
+        }
+    }
+
+    /// The index of the last log entry in the local state.
+    pub fn applied_index(&self) -> Index {
+        *self.0.state.applied.borrow()
+    }
+
+    /// Waits until the local state has an entry after `seen`, and returns the new
+    /// [applied index](ReplicatedNode::applied_index). Not every entry has a command.
+    ///
+    /// # Errors
+    ///
+    /// If the node stops first.
+    pub async fn changed_after(&self, seen: Index) -> Result<Index, ReplicationError> {
+        let mut applied = self.0.state.applied.clone();
+        applied.wait_for(|index| *index > seen).await.map(|index| *index).map_err(|_| STOPPED)
+    }
+
+    /// Runs a task only while this node is the leader. Each time the node is elected and has applied
+    /// all earlier writes, it calls `task` with the term. The future is dropped when the node loses
+    /// its leadership. Returns the output of the first future that completes.
+    ///
+    /// A leader that is cut off or paused learns only later that it was replaced, so two nodes may
+    /// run the task at the same time, and a write of the old task may still be applied. If that
+    /// matters, use the term as a fencing token: reject commands with a lower term than the last.
+    ///
+    /// # Errors
+    ///
+    /// If the node stops first.
+    pub async fn while_leader<F: Future>(
+        &self,
+        mut task: impl FnMut(Term) -> F,
+    ) -> Result<F::Output, ReplicationError> {
+        let (node, mut leadership) = (&self.0.running.handle, self.replica().leadership());
+        let leads = |now: &Leadership| now.role == RoleName::Leader;
+        let lead = async {
+            loop {
+                let term = leadership.wait_for(leads).await.map_err(|_| STOPPED)?.term;
+                let run = async {
+                    while node.read_index().await.is_err() {
+                        node.wait_for_leader_change().await;
+                    }
+                    task(term).await
+                };
+                let is_deposed = |now: &Leadership| !leads(now) || now.term != term;
+                tokio::select! {
+                    biased;
+                    () = async { drop(leadership.wait_for(is_deposed).await) } => {}
+                    output = run => return Ok(output),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.wait() => Err(STOPPED),
+            output = lead => output,
+        }
+    }
+}
+
+/// The cluster, and the node itself.
+impl<S: StateMachine> ReplicatedNode<S> {
     /// This node's id.
     pub fn id(&self) -> NodeId {
-        self.running.handle.member
+        self.0.running.handle.member
     }
 
     /// The leader, if this node knows it.
     pub fn leader(&self) -> Option<NodeId> {
-        self.running.handle.replica.leadership().borrow().leader
+        self.0.running.handle.replica.leadership().borrow().leader
     }
 
     /// The members of the cluster, as far as this node knows.
     pub fn members(&self) -> Vec<MemberStatus> {
-        let membership = self.running.handle.replica.status().membership;
-        self.state.members(&membership).unwrap_or_default()
+        let membership = self.0.running.handle.replica.status().membership;
+        self.0.state.members(&membership).unwrap_or_default()
     }
 
     /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id. Then
-    /// start it with [`Builder::join_existing`]. This node must listen for peers
-    /// ([`Builder::listen_peer`]).
+    /// start it with [`Builder::join_existing`]. A node that is started with [`Builder::join`] needs
+    /// none of this.
     ///
     /// # Errors
     ///
@@ -291,13 +333,13 @@ impl<S: Replicated> ReplicatedNode<S> {
     ///
     /// See [`ReplicationError`].
     pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
-        if matches!(change, MemberChange::Add { .. }) && !self.running.has_transport() {
+        if matches!(change, MemberChange::Add { .. }) && !self.0.running.has_transport() {
             // The new member could not join, and without it there would be no quorum.
             let text = "this node does not listen for peers: start it with \
-                        `Builder::listen_peer`";
+                        `Builder::address`";
             return Err(ReplicationError::Rejected(text.to_owned()));
         }
-        let error = match self.running.handle.change(change).await {
+        let error = match self.0.running.handle.change(change).await {
             Ok(changed) => return Ok(changed.member),
             Err(ChangeFailure::Rejected(rejection)) => {
                 return Err(ReplicationError::Rejected(rejection.to_string()));
@@ -308,83 +350,41 @@ impl<S: Replicated> ReplicatedNode<S> {
         Err(CallError::Request(error).into())
     }
 
+    /// Takes a snapshot now and purges the log up to it, instead of waiting for
+    /// [`Builder::snapshot_entries`]. Returns the index of its last entry.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot cannot be written, or the node stops first.
+    pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
+        let (wanted, mut last) = (self.applied_index(), self.0.metrics.last_snapshot.subscribe());
+        self.replica().reclaim_space(true);
+        loop {
+            tokio::select! {
+                _ = self.wait() => return Err(STOPPED),
+                _ = last.changed() => {}
+            }
+            // An older snapshot may have been in progress.
+            let taken = last.borrow_and_update().clone().map_err(ReplicationError::Rejected)?;
+            if taken >= wanted {
+                return Ok(taken);
+            }
+        }
+    }
+
     /// This node's Raft replica, for its status and for leader transfers.
-    pub fn replica(&self) -> &ReplicaHandle<S::Reply> {
-        &self.running.handle.replica
+    pub fn replica(&self) -> &ReplicaHandle<Outcome<S::Reply>> {
+        &self.0.running.handle.replica
     }
 
     /// Waits until the node has ended, for any reason.
     pub async fn wait(&self) -> Ending {
-        self.running.replica.wait().await
+        self.0.running.replica.wait().await
     }
 
     /// Stops the node: transfers leadership if this node is the leader, completes all pending
-    /// calls, closes the connections and releases the data directory.
+    /// calls, closes the connections, drops the state machine and releases the data directory.
     pub async fn stop(&self) -> Ending {
-        self.running.stop().await
+        self.0.running.stop().await
     }
-}
-
-/// Settings for a node with a [`Replicated`] state.
-impl<S: Replicated> Builder<S> {
-    /// Keeps log and snapshots in memory too, for tests. Such a member must not be restarted, since
-    /// its votes are lost; the other members reject it.
-    pub fn in_memory(mut self) -> Self {
-        self.settings.log = LogLocation::Memory;
-        self
-    }
-
-    /// Starts the node. If it [joins](Builder::join) or there are other
-    /// [initial members](Builder::initial_members), it listens for peers on its own address, unless
-    /// [`Builder::listen_peer`] sets another one.
-    /// On return the node is running, but there may be no leader yet; writes and reads wait for
-    /// one.
-    ///
-    /// # Errors
-    ///
-    /// See [`StartError`].
-    pub async fn start(self) -> Result<ReplicatedNode<S>, StartError> {
-        let Builder { mut settings, initial_state } = self;
-        let runtime = NodeRuntime::new()?;
-        settings.prepare_joining()?;
-        if settings.listen_peer.is_empty() && settings.expects_peers() {
-            let own = settings.own_initial_member()?;
-            let find = move || own.peer_urls.iter().map(listen_address).collect();
-            let addresses = runtime.blocking::<Vec<_>, StartError>(find).await?;
-            settings.listen_peer = addresses.into_iter().map(|address| (address, None)).collect();
-        }
-        let max_command_bytes = settings.max_command_bytes;
-        let disk = directory::disk_space(&settings.data_dir, settings.disk_reserve);
-        let mut opened = start::open(settings, runtime).await?;
-        opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
-        let machine = Machine::new(initial_state, opened.bootstrap());
-        let (state, records) = (machine.reader(), Arc::new(machine.reader()));
-        let started = opened.run(machine, records, || Ok(BTreeMap::new())).await?;
-        let (settings, node, report) = (started.settings(), &started.node.handle, &started.report);
-        tracing::info!(
-            name = settings.name,
-            member = format!("{:x}", node.member),
-            cluster = format!("{:x}", node.cluster),
-            data_dir = %settings.data_dir.display(),
-            ?report,
-            "node opened"
-        );
-        let running = started.listen(None).await?;
-        Ok(ReplicatedNode { running, state, max_command_bytes })
-    }
-}
-
-/// The listen address for a member with this peer URL.
-fn listen_address(url: &String) -> Result<ListenAddress, StartError> {
-    if let Some(("unix" | "unixs", path)) = url.split_once("://") {
-        return Ok(ListenAddress::Unix(path.into()));
-    }
-    let address = url.parse::<PeerAddress>()?.to_string();
-    let found = address.to_socket_addrs().ok().and_then(|mut found| found.next());
-    found.map(ListenAddress::Tcp).ok_or_else(|| {
-        StartError::Config(format!(
-            "cannot resolve the host of {url}: set the listen address with \
-             `Builder::listen_peer`"
-        ))
-    })
 }

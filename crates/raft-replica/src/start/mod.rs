@@ -15,17 +15,18 @@ mod join;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::net::ToSocketAddrs;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta};
+use raft_core::{Config, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 use raft_net::grpc::{ApplicationService, GrpcTransport};
 use raft_net::listener::{Encryption, Listener};
 use raft_net::socket::{BoundSocket, ListenAddress};
 use raft_net::tls::Tls;
-use raft_net::{Identity, MemberService};
+use raft_net::{Identity, MemberService, PeerAddress};
 use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
@@ -37,7 +38,7 @@ use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, RunningNode};
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
-use crate::settings::{LogLocation, Settings};
+use crate::settings::{DEFAULT_PEER_URL, LogLocation, Settings};
 use join::{Admission, Applicant};
 
 /// The log retained for members that are catching up is capped at the disk size divided by this
@@ -113,8 +114,12 @@ async fn try_open(
 ) -> Result<ControlFlow<Opened, (Settings, NodeRuntime)>, StartError> {
     settings.prepare_joining()?;
     settings.check_initial_members()?;
+    let has_own_urls = !settings.initial_members.is_empty();
     settings.initial_members = settings.all_initial_members();
     let mut own = settings.own_initial_member()?;
+    if has_own_urls && settings.listens_at_own_urls {
+        listen_by_default(&mut settings, &runtime, &own.peer_urls).await?;
+    }
     // The incarnation identifies this run of the process.
     let (incarnation, seed) = (Incarnation(random()?), random()?);
     let is_new = settings.needs_initial_members()?;
@@ -143,7 +148,7 @@ async fn try_open(
     };
     let mut identity =
         Identity { cluster: owner.cluster, node: owner.node, incarnation, storage_id: 0 };
-    let sockets = PeerSockets::bind(&settings)?;
+    let mut sockets = PeerSockets::bind(&settings)?;
     if is_new {
         let handle = runtime.handle();
         let (bootstrap_check, peer_check) = tokio::join!(
@@ -177,6 +182,16 @@ async fn try_open(
     }
     let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
     let first_membership = &log.recovered().log.membership().clone();
+    // A member that restarts without its settings must still be reachable.
+    if sockets.is_empty()
+        && !settings.forces_new_cluster
+        && let Some(recorded) = membership::members(first_membership).remove(&owner.node)
+        && (first_membership.members.len() > 1
+            || settings.listens_at_own_urls && recorded.peer_urls != [DEFAULT_PEER_URL])
+    {
+        listen_by_default(&mut settings, &runtime, &recorded.peer_urls).await?;
+        sockets = PeerSockets::bind(&settings)?;
+    }
     if is_unused
         && !settings.stores_initial_member_names
         && first_membership.members.contains_key(&owner.node)
@@ -239,7 +254,43 @@ async fn try_open(
     }))
 }
 
+/// Makes the node listen at its own peer URLs, unless it has listen addresses or another transport.
+async fn listen_by_default(
+    settings: &mut Settings,
+    runtime: &NodeRuntime,
+    urls: &[String],
+) -> Result<(), StartError> {
+    if !settings.listen_peer.is_empty() || settings.transport.is_some() {
+        return Ok(());
+    }
+    urls.iter().try_for_each(|url| settings.check_tls_for(url))?;
+    let urls = urls.to_vec();
+    let resolve = move || urls.iter().map(|url| Ok((listen_address(url)?, None))).collect();
+    settings.listen_peer = runtime.blocking::<_, StartError>(resolve).await?;
+    Ok(())
+}
+
+/// The listen address for a member with this peer URL.
+fn listen_address(url: &str) -> Result<ListenAddress, StartError> {
+    if let Some(("unix" | "unixs", path)) = url.split_once("://") {
+        return Ok(ListenAddress::Unix(path.into()));
+    }
+    let address = url.parse::<PeerAddress>()?.to_string();
+    let found = address.to_socket_addrs().ok().and_then(|mut found| found.next());
+    found.map(ListenAddress::Tcp).ok_or_else(|| {
+        StartError::Config(format!(
+            "cannot resolve the host of {url}: set the listen address with \
+             `Builder::listen_peer`"
+        ))
+    })
+}
+
 impl Opened {
+    /// Where the newest snapshot ends.
+    pub(crate) fn newest_snapshot(&self) -> Option<Position> {
+        self.snapshots.newest().map(|newest| newest.position)
+    }
+
     /// The initial position and membership of a new state.
     pub fn bootstrap(&self) -> SnapshotMeta {
         // If the log still begins at index 0, it has the membership that the node began with. That

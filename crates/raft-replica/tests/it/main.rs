@@ -3,7 +3,9 @@
 
 mod calls;
 mod endings;
+mod exactly_once;
 mod raft_runs;
+mod replicated;
 mod stop;
 mod support;
 mod threads;

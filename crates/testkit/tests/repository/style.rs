@@ -13,7 +13,11 @@ struct Ban {
 
 const BANS: &[Ban] = &[
     Ban {
-        directories: &["crates/raft-core/src/", "crates/raft-driver/src/"],
+        directories: &[
+            "crates/raft-core/src/",
+            "crates/raft-driver/src/",
+            "crates/raft-machine/src/",
+        ],
         but: &[],
         words: &["async fn", "std::thread", "tokio", "tracing::", "println!"],
         why: "the protocol and the driver have no threads and no I/O",
@@ -22,6 +26,7 @@ const BANS: &[Ban] = &[
         directories: &[
             "crates/raft-core/src/",
             "crates/raft-driver/src/",
+            "crates/raft-machine/src/",
             "crates/kv-statemachine/src/",
             "crates/kv-model/src/",
             "crates/sim/src/",

@@ -8,7 +8,7 @@ use raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::{free_address, until};
+use crate::support::until;
 
 /// The snapshot threshold, in entries. It is so low that a node needs a snapshot after a brief
 /// outage.
@@ -41,6 +41,10 @@ impl Replicated for Sums {
 }
 
 type SumsNode = ReplicatedNode<Sums>;
+
+fn free_address() -> SocketAddr {
+    (bench::process::loopback(), 2380).into()
+}
 
 struct Cluster {
     directory: TempDir,
@@ -77,10 +81,10 @@ impl Cluster {
         nodes
     }
 
-    /// Restarts a member that was just dropped.
+    /// Restarts a member that was just dropped, with no setting but its directory.
     async fn start_again(&self, name: &str) -> SumsNode {
         loop {
-            match self.builder(name).start().await {
+            match SumsNode::builder().data_dir(self.directory.path().join(name)).start().await {
                 Ok(node) => return node,
                 // The dropped node's threads are still running.
                 Err(StartError::Storage(_) | StartError::Listen { .. }) => {
@@ -89,23 +93,6 @@ impl Cluster {
                 Err(error) => panic!("{error}"),
             }
         }
-    }
-}
-
-/// Adds one. If the outcome is unknown, checks with a read whether the write was applied, and
-/// retries if not.
-async fn add_one(node: &SumsNode) {
-    let before = node.read(|sums| sums.commands).await.expect("read");
-    match node.write(Change::Add(1)).await {
-        Ok(_) => {}
-        Err(ReplicationError::Unknown(_)) => {
-            until("the write or its retry is applied", async || {
-                node.read(|sums| sums.commands).await.is_ok_and(|commands| commands > before)
-                    || node.write(Change::Add(1)).await.is_ok()
-            })
-            .await;
-        }
-        Err(error) => panic!("{error}"),
     }
 }
 
@@ -123,7 +110,7 @@ async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
         drop(nodes.remove(2));
         let last = nodes[0].replica().status().last.index;
         for _ in 0..missed {
-            add_one(&nodes[0]).await;
+            nodes[0].write(Change::Add(1)).await.expect("write");
         }
         let base = nodes[0].replica().status().base.index;
         assert_eq!(base > last, missed > 1, "the log begins at {base}, and c had {last}");
@@ -148,8 +135,7 @@ async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_can_be_added_and_removed() {
     let mut cluster = Cluster::of(&["a"]);
-    let address = cluster.members[0].1;
-    let one = cluster.builder("a").listen_peer(address).start().await.expect("start node");
+    let one = cluster.builder("a").start().await.expect("start node");
     for _ in 0..5 * SNAPSHOT_ENTRIES {
         one.write(Change::Add(1)).await.expect("write");
     }
@@ -158,10 +144,7 @@ async fn members_can_be_added_and_removed() {
     let two = cluster.builder("b").join_existing().start().await.expect("join cluster");
     assert_eq!(two.id(), added);
     assert_eq!(two.read(|sums| sums.total).await, one.read(|sums| sums.total).await);
-    until("all members have a name", async || {
-        one.members().iter().all(|member| !member.name.is_empty())
-    })
-    .await;
+    until("b has published its name", || one.members().iter().any(|it| it.name == "b")).await;
 
     two.remove_member(one.id()).await.expect("remove member");
     let ending = one.wait().await;
@@ -181,7 +164,7 @@ async fn a_stopped_leader_is_replaced_at_once() {
     let leader = nodes.remove(leader);
     assert!(matches!(leader.stop().await, Ending::Stopped));
     assert_eq!(nodes[0].write(Change::Add(1)).await, Ok(2));
-    assert_eq!(leader.read_local(|sums| sums.total), Ok(1), "the stopped node keeps its state");
+    assert!(leader.read_local(|_| ()).is_err(), "the stopped node has dropped its state");
     let stopped = leader.write(Change::Add(1)).await;
     assert!(matches!(stopped, Err(ReplicationError::NotDone(_))), "{stopped:?}");
 }

@@ -1,0 +1,37 @@
+//! The bugs that can be planted in exactly-once writes. Compiled only with the feature
+//! `planted-bugs`; see [`raft_core::plant`].
+
+/// A bug that applies a write twice; see `docs/known-failures.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Bug {
+    /// A snapshot has the state, but not the reply table.
+    SnapshotOmitsReplies,
+    /// A write that is not in the reply table is applied, however old it is.
+    AppliesExpiredRetry,
+    /// A retry states its own age instead of that of the first attempt.
+    RetryLooksNew,
+}
+
+impl Bug {
+    /// All bugs, in the order of the table in `docs/known-failures.md`.
+    pub const ALL: &[Bug] =
+        &[Bug::SnapshotOmitsReplies, Bug::AppliesExpiredRetry, Bug::RetryLooksNew];
+
+    /// The name that selects the bug.
+    pub fn name(self) -> &'static str {
+        match self {
+            Bug::SnapshotOmitsReplies => "snapshot-omits-replies",
+            Bug::AppliesExpiredRetry => "applies-expired-retry",
+            Bug::RetryLooksNew => "retry-looks-new",
+        }
+    }
+
+    /// Its row in the table in `docs/known-failures.md`.
+    pub fn row(self) -> u8 {
+        match self {
+            Bug::SnapshotOmitsReplies => 63,
+            Bug::AppliesExpiredRetry => 64,
+            Bug::RetryLooksNew => 65,
+        }
+    }
+}

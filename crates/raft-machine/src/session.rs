@@ -1,0 +1,182 @@
+//! The writer's side of exactly-once writes: write ids, and the payload of an entry.
+//!
+//! A payload is a [`Header`] in postcard, followed by commands. Each command is its length as 4
+//! bytes, little-endian, and its postcard encoding.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_core::{Index, planted};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::decode;
+use crate::state_machine::BoxError;
+
+/// The format of entries with a [`PendingWrite::payload`].
+pub const FORMAT: u8 = 101;
+/// The format of entries with one command and no header, which version 0.1 wrote.
+const BARE_FORMAT: u8 = 100;
+
+/// Encoded commands, which are applied together and in order.
+#[derive(Clone, Debug, Default)]
+pub struct Commands(Vec<u8>);
+
+impl Commands {
+    /// Encodes commands, and checks that each can be decoded: one that cannot would stop every node.
+    ///
+    /// # Errors
+    ///
+    /// If postcard cannot represent a command, such as one with `#[serde(untagged)]`.
+    pub fn encode<C: Serialize + DeserializeOwned>(
+        commands: impl IntoIterator<Item = C>,
+    ) -> Result<Commands, BoxError> {
+        let mut bytes = Vec::with_capacity(64);
+        for command in commands {
+            bytes.extend([0; 4]);
+            let start = bytes.len();
+            bytes = postcard::to_extend(&command, bytes)?;
+            decode::<C>(&bytes[start..])?;
+            let length = u32::try_from(bytes.len() - start)?;
+            bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
+        }
+        Ok(Commands(bytes))
+    }
+
+    /// Adds other commands after these.
+    pub fn append(&mut self, other: &Commands) {
+        self.0.extend_from_slice(&other.0);
+    }
+
+    /// The encoded size, which includes 4 bytes for each command.
+    pub fn size_bytes(&self) -> usize {
+        self.0.len()
+    }
+}
+
+/// Numbers the writes of one process. It needs no registration: the first write creates it.
+#[derive(Debug)]
+pub struct Session {
+    id: u64,
+    table_bytes: u64,
+    next: u64,
+    /// The numbers of the writes that may still be sent.
+    pending: BTreeSet<u64>,
+}
+
+impl Session {
+    /// A session with an `id` that no other process has had, such as a random number. Its writes
+    /// limit the reply table to `table_bytes`. The limit travels with each write, so replicas with
+    /// different settings still evict alike.
+    pub fn new(id: u64, table_bytes: u64) -> Session {
+        Session { id, table_bytes, next: 0, pending: BTreeSet::new() }
+    }
+
+    /// Begins a write. An idempotency `key` identifies it across sessions.
+    pub fn begin(&mut self, commands: Commands, key: Option<Vec<u8>>) -> PendingWrite {
+        let number = self.next;
+        self.next += 1;
+        self.pending.insert(number);
+        let finished_below = self.pending.first().copied().unwrap_or(number);
+        let id =
+            key.map_or(WriteId::Session { session: self.id, number, finished_below }, WriteId::Key);
+        let header = Header { id, sent_at: 0, table_bytes: self.table_bytes };
+        PendingWrite { number, header, commands, is_in_doubt: false }
+    }
+
+    /// Ends a write, whatever its outcome. It must not be sent again: later writes tell the replicas
+    /// to forget its reply.
+    pub fn finish(&mut self, write: &PendingWrite) {
+        self.pending.remove(&write.number);
+    }
+
+    /// Whether all writes have finished.
+    pub fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
+}
+
+/// A write that may be sent any number of times, and is applied at most once.
+#[derive(Debug)]
+pub struct PendingWrite {
+    number: u64,
+    header: Header,
+    commands: Commands,
+    is_in_doubt: bool,
+}
+
+impl PendingWrite {
+    /// The payload for the next attempt, in [`FORMAT`]. `applied` is the index of any committed
+    /// entry, the newer the better.
+    pub fn payload(&mut self, applied: Index) -> Bytes {
+        let is_in_doubt = self.is_in_doubt;
+        planted!(RetryLooksNew, let is_in_doubt = false);
+        if !is_in_doubt {
+            self.header.sent_at = applied.0;
+        }
+        let buffer = Vec::with_capacity(64 + self.commands.size_bytes());
+        let mut payload = postcard::to_extend(&self.header, buffer).expect("a header is encodable");
+        payload.extend_from_slice(&self.commands.0);
+        payload.into()
+    }
+
+    /// Records that the outcome of an attempt is unknown.
+    pub fn set_in_doubt(&mut self) {
+        self.is_in_doubt = true;
+    }
+
+    /// Whether an earlier attempt may have been applied. If so, the write's outcome stays unknown
+    /// when a later attempt is rejected or has [expired](crate::Outcome::Expired).
+    pub fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt
+    }
+}
+
+/// What all attempts of a write have in common.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum WriteId {
+    Session {
+        session: u64,
+        number: u64,
+        /// The session will never ask for the replies to writes with lower numbers.
+        finished_below: u64,
+    },
+    Key(Vec<u8>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub id: WriteId,
+    /// The age of the write: no attempt that this process sent was applied at or before this index.
+    pub sent_at: u64,
+    /// The size limit of the reply table.
+    pub table_bytes: u64,
+}
+
+/// A decoded payload.
+pub(crate) struct Proposal<C> {
+    /// `None` in [`BARE_FORMAT`].
+    pub header: Option<Header>,
+    pub commands: Vec<C>,
+}
+
+impl<C: DeserializeOwned> Proposal<C> {
+    pub fn decode(format: u8, payload: &[u8]) -> Result<Proposal<C>, BoxError> {
+        match format {
+            FORMAT => {}
+            BARE_FORMAT => return Ok(Proposal { header: None, commands: vec![decode(payload)?] }),
+            _ => return Err(format!("unknown format {format}").into()),
+        }
+        let (header, mut rest) = postcard::take_from_bytes(payload)?;
+        let mut commands = Vec::new();
+        while !rest.is_empty() {
+            let split = rest.split_first_chunk().and_then(|(length, rest)| {
+                rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+            });
+            let (command, after) = split.ok_or("a command is truncated")?;
+            commands.push(decode(command)?);
+            rest = after;
+        }
+        Ok(Proposal { header: Some(header), commands })
+    }
+}

@@ -1,0 +1,201 @@
+//! The trait that applications implement.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+
+use raft_core::{Entry, Index};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::ledger::{Ledger, Outcome};
+use crate::session::Proposal;
+
+/// Any error of a state machine.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A key and a value that a [`StateMachine`] stores for the library. Keys are below 2⁶³, so they fit
+/// into an `i64`.
+pub type Row = (u64, Vec<u8>);
+
+/// Writes a snapshot to a stream; see [`StateMachine::prepare_snapshot`].
+pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send>;
+
+/// A replicated state of any size, usually in an embedded database such as SQLite or redb. For a
+/// state in memory, implement [`Replicated`](crate::Replicated) instead, which is shorter.
+///
+/// Beside its own data, the machine stores some opaque [rows](Row) for the library, in the same
+/// transactions. They record which log entries the state includes, and the replies to recent
+/// writes. So a restart applies only the entries that the state lacks, and a retried write is
+/// recognized even after a crash. Transactions must be atomic, but need not be synced: the log is.
+///
+/// In this example two maps stand in for two tables of a database:
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::io::Read;
+/// use raft_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+///
+/// struct Accounts {
+///     balances: BTreeMap<String, i64>,
+///     raft_rows: BTreeMap<u64, Vec<u8>>,
+/// }
+///
+/// impl StateMachine for Accounts {
+///     type Command = (String, i64);
+///     type Reply = i64;
+///
+///     fn rows(&self) -> Result<Vec<Row>, BoxError> {
+///         Ok(self.raft_rows.clone().into_iter().collect())
+///     }
+///
+///     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError> {
+///         // A database begins a transaction here...
+///         let changes = batch.apply(|(account, amount)| {
+///             let balance = self.balances.entry(account).or_default();
+///             *balance = balance.saturating_add(amount);
+///             Ok(*balance)
+///         })?;
+///         for (key, value) in changes {
+///             match value {
+///                 Some(value) => self.raft_rows.insert(key, value),
+///                 None => self.raft_rows.remove(&key),
+///             };
+///         }
+///         // ...and commits it here.
+///         Ok(())
+///     }
+///
+///     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
+///         // A database begins a read transaction instead of copying.
+///         let balances = self.balances.clone();
+///         Ok(Box::new(move |out| Ok(postcard::to_io(&balances, out).map(drop)?)))
+///     }
+///
+///     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+///         let mut bytes = Vec::new();
+///         snapshot.read_to_end(&mut bytes)?;
+///         self.balances = postcard::from_bytes(&bytes)?;
+///         Ok(())
+///     }
+/// }
+/// ```
+///
+/// # Versions
+///
+/// Commands and replies are encoded with [postcard](https://docs.rs/postcard), which does not write
+/// field names. Old commands stay in the log, where later versions of the program read them, so
+/// change the types only by appending enum variants. A node that finds an unknown command stops and
+/// asks to be upgraded. Upgrade all nodes before any of them writes a new command.
+///
+/// The effect of a command and the initial state must never change, since nodes replay old entries
+/// at different times. Add a new command instead.
+pub trait StateMachine: Send + Sync + Sized + 'static {
+    /// A change of the state.
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The result of a command, for the caller who wrote it. Every node computes and encodes it,
+    /// to respond to a retry, so keep it small.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Whether the state is empty at every start. Then it need not store rows: the node restores the
+    /// newest snapshot and replays the log after it.
+    const IN_MEMORY: bool = false;
+
+    /// All rows that [`StateMachine::apply_batch`] has stored, in any order; none in a new state.
+    /// This tells the node what has survived a restart.
+    ///
+    /// # Errors
+    ///
+    /// If the rows cannot be read. The node stops.
+    fn rows(&self) -> Result<Vec<Row>, BoxError>;
+
+    /// Calls [`Batch::apply`], and stores the changes that it returns in the same transaction as the
+    /// effects of the commands. A batch may have no commands.
+    ///
+    /// Commands must be deterministic, or the nodes will diverge: a command's effect and reply may
+    /// depend only on the state and the command, not on a clock, random numbers, the order of a
+    /// `HashMap`, or where a batch ends. Put such values into the command.
+    ///
+    /// # Errors
+    ///
+    /// Only for a local failure, such as a full disk: the node stops. Report an invalid command in
+    /// its reply, since an error or a panic would stop every node that applies the command.
+    fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError>;
+
+    /// Captures the current state, and returns a function that writes it to a stream. This method
+    /// blocks writes and should be fast. The function runs on another thread while later batches are
+    /// applied, and must not see them. The snapshot may include the rows or leave them out.
+    ///
+    /// # Errors
+    ///
+    /// If this or the function fails, the node logs the error, keeps its log and retries later.
+    fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError>;
+
+    /// Replaces the state by a snapshot, usually of another node. A crash must leave the old state
+    /// or the new one: use one transaction, or rename a new file. Read the stream to its end before
+    /// you commit, since its checksum is verified there.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot cannot be read or stored. The node stops.
+    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
+
+    /// Syncs all applied batches to disk. It is called after a snapshot and when the node stops. The
+    /// default does nothing, which loses no write: if a power failure leaves the state older than the
+    /// newest snapshot, the next start restores that snapshot.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails. The node stops.
+    fn flush(&mut self) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// Committed commands that a [`StateMachine`] applies in one transaction.
+pub struct Batch<'a, S: StateMachine> {
+    pub(crate) ledger: &'a mut Ledger,
+    pub(crate) entries: &'a [Entry],
+    /// One item for each entry.
+    pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
+    pub(crate) outcomes: &'a mut Vec<Option<Outcome<S::Reply>>>,
+}
+
+impl<S: StateMachine> Batch<'_, S> {
+    /// The log index that the state has reached after this batch. Nodes split the log into
+    /// different batches, so it must not influence a command.
+    pub fn last_index(&self) -> Index {
+        self.entries.last().map_or(self.ledger.applied.position.index, |entry| entry.index)
+    }
+
+    /// Calls `apply` for each command, in order, and skips retries of commands that were already
+    /// applied. Returns the changes to the library's rows.
+    ///
+    /// # Errors
+    ///
+    /// The first error of `apply`.
+    pub fn apply(
+        self,
+        mut apply: impl FnMut(S::Command) -> Result<S::Reply, BoxError>,
+    ) -> Result<RowChanges, BoxError> {
+        for (entry, proposal) in self.entries.iter().zip(self.proposals) {
+            raft_storage::advance(&mut self.ledger.applied, entry);
+            let outcome = proposal.map(|proposal| self.ledger.apply(proposal, &mut apply));
+            self.outcomes.push(outcome.transpose()?);
+        }
+        Ok(RowChanges(self.ledger.take_changes().into_iter()))
+    }
+}
+
+/// The rows to write after a [`Batch`]. Each item is a key with its new value, or with `None` to
+/// delete the row if it exists.
+#[must_use = "store the rows in the transaction of the batch"]
+pub struct RowChanges(<BTreeMap<u64, Option<Vec<u8>>> as IntoIterator>::IntoIter);
+
+impl Iterator for RowChanges {
+    type Item = (u64, Option<Vec<u8>>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next()
+    }
+}

@@ -1,0 +1,90 @@
+//! Tests of what other versions write to the log and to snapshots.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, Term};
+use raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
+use raft_storage::memory::MemoryFiles;
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Total(u8);
+
+impl Replicated for Total {
+    type Command = u8;
+    type Reply = u8;
+
+    fn apply(&mut self, amount: u8) -> u8 {
+        self.0 += amount;
+        self.0
+    }
+}
+
+fn open() -> Applier<Total> {
+    Applier::open(Total(0), SnapshotMeta::default(), None).expect("open the machine")
+}
+
+fn apply(
+    applier: &mut Applier<Total>,
+    format: u8,
+    payload: &[u8],
+) -> Result<Outcome<u8>, StorageError> {
+    let (index, payload) = (applier.applied_index().next(), Bytes::copy_from_slice(payload));
+    let entry =
+        Entry { term: Term(1), index, kind: EntryKind::COMMAND, format, payload, request: None };
+    let mut outcomes = Vec::new();
+    applier.apply(&[entry], &|_| true, &mut outcomes)?;
+    Ok(outcomes.remove(0).expect("a command has an outcome"))
+}
+
+#[test]
+fn golden_bytes() {
+    let (mut session, commands) =
+        (Session::new(9, 100), || Commands::encode([5_u8]).expect("encode"));
+    let plain = session.begin(commands(), None).payload(Index(7));
+    assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 1, 0, 0, 0, 5]);
+    let keyed = session.begin(commands(), Some(b"k".to_vec())).payload(Index(7));
+    assert_eq!(keyed[..], [1, 1, b'k', 7, 100, 1, 0, 0, 0, 5]);
+}
+
+#[test]
+fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
+    let longer = [0, 9, 0, 0, 0, 100, 2, 0, 0, 0, 5, 5];
+    for (format, payload) in
+        [(FORMAT, &longer[..]), (FORMAT, &longer[..8]), (FORMAT, &[2]), (FORMAT + 1, &[])]
+    {
+        let mut applier = open();
+        let error = apply(&mut applier, format, payload).expect_err("unknown");
+        assert!(error.to_string().ends_with("upgrade this node"), "{error}");
+        assert_eq!((applier.applied_index(), applier.state().0), (Index::ZERO, 0));
+    }
+}
+
+#[test]
+fn the_snapshots_and_entries_of_version_0_1_are_read() {
+    let snapshots = FileSnapshots::open(Arc::new(MemoryFiles::new())).expect("open snapshots");
+    let mut sink = snapshots.create().expect("create a snapshot");
+    sink.begin_file("replicated-state").and_then(|()| sink.write(&[40])).expect("write");
+    let meta = SnapshotMeta { position: Position::new(1, 3), ..SnapshotMeta::default() };
+    sink.finish(meta).expect("finish the snapshot");
+    let mut applier = open();
+    applier.install(snapshots.open_newest().expect("open the snapshot").as_mut()).expect("install");
+    assert_eq!(apply(&mut applier, 100, &[2]).expect("apply"), Outcome::Applied(vec![42]));
+}
+
+#[test]
+fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
+    let (mut applier, mut session, mut payloads) = (open(), Session::new(1, u64::MAX), Vec::new());
+    for _ in 0..100 {
+        let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), None);
+        payloads.push(write.payload(applier.applied_index()));
+        apply(&mut applier, FORMAT, &payloads[payloads.len() - 1]).expect("apply");
+        session.finish(&write);
+    }
+    assert!(applier.table_bytes() < 300, "only the last write is in the table");
+    assert_eq!(apply(&mut applier, FORMAT, &payloads[0]).expect("apply"), Outcome::Expired);
+    assert_eq!(applier.state().0, 100);
+}

@@ -1,0 +1,117 @@
+//! Starts a [`ReplicatedNode`].
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_machine::{Applier, BoxError, Session, StateMachine};
+
+use super::machine::Machine;
+use super::telemetry::Metrics;
+use super::writes::Writes;
+use super::{Inner, ReplicatedNode};
+use crate::builder::Builder;
+use crate::directory::{self, DiskSpaceSource as _};
+use crate::error::StartError;
+use crate::membership::{self, InitialMember};
+use crate::runtime::NodeRuntime;
+use crate::settings::LogLocation;
+use crate::start;
+
+/// Settings for a [`ReplicatedNode`], and starting it.
+impl<S: StateMachine> Builder<S> {
+    /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
+    /// listens there, unless [`Builder::listen_peer`] sets another address. With an empty data
+    /// directory, and neither [`Builder::join`] nor [`Builder::initial_members`], it bootstraps a
+    /// cluster that others can join.
+    pub fn address(self, address: impl Display) -> Self {
+        self.advertise_peer([membership::peer_url(address)])
+    }
+
+    /// The size limit of the table in which every node keeps the replies to recent writes, to
+    /// recognize retries; 32 MiB by default. A write counts with its key, its replies and 200 bytes.
+    /// The oldest writes are evicted first. This is the window for
+    /// [idempotency keys](ReplicatedNode::write_with_key); other writes leave the table as soon as
+    /// they are acknowledged.
+    ///
+    /// The limit of the node that receives a write applies, so use the same on all nodes.
+    pub fn reply_table_bytes(mut self, bytes: u64) -> Self {
+        self.settings.reply_table_bytes = bytes;
+        self
+    }
+
+    /// Keeps log and snapshots in memory, for tests. Such a member must not be restarted, since its
+    /// votes are lost; the other members reject it.
+    pub fn in_memory(mut self) -> Self {
+        self.settings.log = LogLocation::Memory;
+        self
+    }
+
+    /// Starts the node; a new cluster begins with the default state. On return the node is running,
+    /// but there may be no leader yet; writes and reads wait for one.
+    ///
+    /// A node that has run before finds its own and its peers' addresses in its data directory.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`].
+    pub async fn start(self) -> Result<ReplicatedNode<S>, StartError>
+    where
+        S: Default,
+    {
+        self.start_with(|_| Ok(S::default())).await
+    }
+
+    /// Like [`Builder::start`], with the state machine that `open` returns. `open` may block. It
+    /// gets a directory for the machine's files, inside the data directory, which is locked against
+    /// other processes by then. In a new cluster it must return the same state on every node.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`].
+    pub async fn start_with(
+        self,
+        open: impl FnOnce(&Path) -> Result<S, BoxError> + Send + 'static,
+    ) -> Result<ReplicatedNode<S>, StartError> {
+        let mut settings = self.settings;
+        if settings.initial_members.is_empty() && !settings.advertised.is_empty() {
+            let (name, peer_urls) = (settings.name.clone(), settings.advertised.clone());
+            settings.initial_members.push(InitialMember { name, peer_urls });
+        }
+        settings.listens_at_own_urls = true;
+        let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
+        settings.observer = Arc::clone(&metrics) as _;
+        let session = Session::new(start::random()?, settings.reply_table_bytes);
+        let disk = directory::disk_space(&settings.data_dir, settings.disk_reserve);
+        let mut opened = start::open(settings, NodeRuntime::new()?).await?;
+        opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
+
+        let (bootstrap, snapshot) = (opened.bootstrap(), opened.newest_snapshot());
+        let data_dir = opened.settings.data_dir.clone();
+        let open = move || {
+            if !S::IN_MEMORY {
+                directory::create_state_dir(&data_dir)?;
+            }
+            let state = open(&directory::state_dir(&data_dir)).map_err(StartError::StateMachine)?;
+            Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
+        };
+        let applier = opened.runtime.blocking(open).await?;
+        let (machine, state) = Machine::new(applier, Arc::clone(&metrics));
+        let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
+        let (settings, node, report) = (started.settings(), &started.node.handle, &started.report);
+        let (name, max_command_bytes) = (settings.name.clone(), settings.max_command_bytes);
+        tracing::info!(
+            name,
+            member = format!("{:x}", node.member),
+            cluster = format!("{:x}", node.cluster),
+            data_dir = %settings.data_dir.display(),
+            ?report,
+            "node opened"
+        );
+        let running = started.listen(None).await?;
+        running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
+        let writes = Writes::new(session);
+        Ok(ReplicatedNode(Arc::new(Inner { running, state, writes, metrics, max_command_bytes })))
+    }
+}

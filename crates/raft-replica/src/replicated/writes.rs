@@ -1,0 +1,214 @@
+//! Sends writes until their outcome is known, and groups concurrent ones into one log entry.
+//!
+//! The cost of a small command is dominated by its entry: the bookkeeping in each worker, the
+//! record in the reply table, and waking its caller from another thread. So a write that finds
+//! others in flight joins a group. The group's task waits until the callers that are ready to run
+//! have had their turn, replicates all commands as one entry, and hands out the replies. It never
+//! waits for a timer or for earlier entries.
+//!
+//! The group has its own task because no caller can be relied on: any of them may be dropped, or
+//! not polled for a long time.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use raft_driver::request::{NotDone, RequestError, Unknown};
+use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::oneshot;
+
+use super::{Inner, ReplicationError};
+use crate::node::{RETRY_BACKOFF, is_overload, lacks_leader};
+use crate::replica::{CallError, Trace, lock, yield_now};
+
+/// A group takes no command that would make it larger than this.
+const GROUP_BYTES: usize = 64 * 1024;
+
+/// The writes of a node that have not finished.
+pub struct Writes<R> {
+    session: Session,
+    /// The groups that have not been sent, each with a task that will take one.
+    groups: VecDeque<Group<R>>,
+}
+
+struct Group<R> {
+    commands: Commands,
+    /// One for each command.
+    callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
+}
+
+impl<R> Writes<R> {
+    pub fn new(session: Session) -> Mutex<Writes<R>> {
+        Mutex::new(Writes { session, groups: VecDeque::new() })
+    }
+}
+
+impl<S: StateMachine> Inner<S> {
+    /// Replicates a single command, in a group unless it is the only write.
+    pub async fn write_one(
+        self: &Arc<Self>,
+        command: Commands,
+    ) -> Result<S::Reply, ReplicationError> {
+        let reply = match self.join_group(&command) {
+            Some(reply) => return reply.await.unwrap_or(Err(unknown(Unknown::Stopping))),
+            // Boxed, so that the future of a grouped write stays small.
+            None => Box::pin(self.replicate(command, 1, None)).await?.pop(),
+        };
+        Ok(reply.expect("there is a reply for each command"))
+    }
+
+    /// Replicates `count` commands as one entry, and retries until the request timeout.
+    pub async fn replicate(
+        &self,
+        commands: Commands,
+        count: usize,
+        key: Option<Vec<u8>>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let write = lock(&self.writes).session.begin(commands, key);
+        let (mut write, began) = (Unfinished { writes: &self.writes, write }, Instant::now());
+        let result = self.send_until_known(&mut write.write, began).await;
+        self.metrics.write_seconds.record(began.elapsed());
+        self.metrics.commands.increment(count as u64);
+        if result.is_err() {
+            self.metrics.failed_commands.increment(count as u64);
+        }
+        result
+    }
+
+    async fn send_until_known(
+        &self,
+        write: &mut PendingWrite,
+        began: Instant,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let node = &self.running.handle;
+        // A write may be lost without a leader change. The wait doubles, since it may also be slow.
+        let (mut patience, mut left) = (node.election_timeout * 2, node.timeout);
+        loop {
+            let payload = write.payload(*self.state.applied.borrow());
+            let error = match node.replica.write(FORMAT, payload, patience.min(left)).await {
+                Ok((_, Outcome::Applied(replies))) => return Ok(replies),
+                Ok((_, Outcome::Duplicate(replies))) => {
+                    self.metrics.duplicates.increment(1);
+                    return Ok(replies);
+                }
+                Ok((_, Outcome::Unreadable)) => return Err(ReplicationError::UnreadableReply),
+                Ok((_, Outcome::Expired)) if write.is_in_doubt() => {
+                    return Err(ReplicationError::Expired);
+                }
+                // This node was far behind when it sent the write. Now it has caught up.
+                Ok((_, Outcome::Expired)) => RequestError::NotDone(NotDone::TimedOut).into(),
+                Err(error) => error,
+            };
+            let may_succeed = match error {
+                CallError::Request(RequestError::Unknown(why)) => {
+                    write.set_in_doubt();
+                    patience = patience.saturating_mul(2);
+                    why != Unknown::Stopping
+                }
+                CallError::Request(RequestError::NotDone(NotDone::TimedOut)) => true,
+                _ if lacks_leader(error) || is_overload(error) => {
+                    node.wait_for_leader_change().await;
+                    true
+                }
+                _ => false,
+            };
+            left = node.timeout.saturating_sub(began.elapsed());
+            if !may_succeed || left < RETRY_BACKOFF {
+                return Err(match write.is_in_doubt() {
+                    true if may_succeed => unknown(Unknown::TimedOut),
+                    true => unknown(Unknown::Stopping),
+                    false => error.into(),
+                });
+            }
+            tracing::debug!(%error, "retrying a write");
+            self.metrics.retries.increment(1);
+        }
+    }
+
+    /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
+    /// share an entry with, or its [`Trace`] needs an entry of its own.
+    fn join_group(
+        self: &Arc<Self>,
+        command: &Commands,
+    ) -> Option<oneshot::Receiver<Result<S::Reply, ReplicationError>>> {
+        if command.size_bytes() > GROUP_BYTES / 2 || Trace::current().is_some() {
+            return None;
+        }
+        let (caller, reply) = oneshot::channel();
+        let mut writes = lock(&self.writes);
+        if let Some(group) = writes.groups.back_mut() {
+            if group.commands.size_bytes() + command.size_bytes() <= GROUP_BYTES {
+                group.commands.append(command);
+                group.callers.push(caller);
+                return Some(reply);
+            }
+        } else if writes.session.is_idle() {
+            return None;
+        }
+        writes.groups.push_back(Group { commands: command.clone(), callers: vec![caller] });
+        drop(writes);
+        // Callers are woken fastest from their own runtime. But one with a single thread runs only
+        // while its owner blocks on it, and the group may have callers from elsewhere.
+        let runtime = Handle::try_current().ok();
+        let runtime = runtime.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        let task = GroupTask(Some(Arc::clone(self)));
+        runtime.as_ref().unwrap_or(&self.running.handle.runtime).spawn(task.run());
+        Some(reply)
+    }
+}
+
+/// Finishes a write in its session, even if the caller is dropped.
+struct Unfinished<'a, R> {
+    writes: &'a Mutex<Writes<R>>,
+    write: PendingWrite,
+}
+
+impl<R> Drop for Unfinished<'_, R> {
+    fn drop(&mut self) {
+        lock(self.writes).session.finish(&self.write);
+    }
+}
+
+/// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
+struct GroupTask<S: StateMachine>(Option<Arc<Inner<S>>>);
+
+impl<S: StateMachine> GroupTask<S> {
+    async fn run(mut self) {
+        yield_now().await;
+        let node = self.0.take().expect("a task runs once");
+        let group = lock(&node.writes).groups.pop_front();
+        let Group { commands, mut callers } = group.expect("there is a group for each task");
+        let count = callers.len();
+        let all_are_gone = async {
+            for caller in &mut callers {
+                caller.closed().await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = node.replicate(commands, count, None) => result,
+            // The task must not keep a dropped node running.
+            () = all_are_gone => return,
+        };
+        drop(node);
+        // A caller may be gone.
+        let callers = callers.into_iter();
+        match result {
+            Ok(replies) => callers.zip(replies).for_each(|(to, reply)| drop(to.send(Ok(reply)))),
+            Err(error) => callers.for_each(|to| drop(to.send(Err(error.clone())))),
+        }
+    }
+}
+
+impl<S: StateMachine> Drop for GroupTask<S> {
+    fn drop(&mut self) {
+        if let Some(node) = &self.0 {
+            let _group = lock(&node.writes).groups.pop_front();
+        }
+    }
+}
+
+fn unknown(why: Unknown) -> ReplicationError {
+    ReplicationError::Unknown(RequestError::Unknown(why).into())
+}

@@ -1,0 +1,283 @@
+//! Tests of writes, waiting and leader tasks, in a [`TestCluster`].
+
+use std::collections::{BTreeMap, HashSet};
+use std::future::poll_fn;
+use std::io::Read;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use raft_replica::testing::TestCluster;
+use raft_replica::{
+    Batch, BoxError, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
+    StateMachine,
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::support::{in_time, until};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Total(u64);
+
+impl Replicated for Total {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        self.0 += amount;
+        self.0
+    }
+}
+
+/// Starts a write on a follower that the cluster applies without the follower's knowledge. Returns
+/// the follower, the leader and the write.
+async fn write_without_response(
+    cluster: &TestCluster<Total>,
+) -> (usize, usize, tokio::task::JoinHandle<Result<u64, ReplicationError>>) {
+    loop {
+        let leader = cluster.leader().await;
+        let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let node = cluster.node(follower).clone();
+        node.read(|_| ()).await.expect("read");
+        cluster.cut(leader, follower);
+        cluster.cut(other, follower);
+        let write = tokio::spawn(async move { node.write(1).await });
+        let applied = cluster.node(leader).wait_for(|total| (total.0 == 1).then_some(()));
+        // On a very slow machine the follower may forget its leader before it has sent the write.
+        if in_time("the leader applies the write", applied).await.is_ok() {
+            return (follower, leader, write);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_gets_the_first_reply_from_a_snapshot() {
+    let cluster = TestCluster::<Total>::start(3).await;
+    let (_, leader, write) = write_without_response(&cluster).await;
+    assert_eq!(cluster.node(leader).write(10).await, Ok(11));
+    cluster.snapshot().await;
+    cluster.heal();
+    assert_eq!(write.await.expect("join the task"), Ok(1));
+    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(11));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_after_expiry_fails_instead_of_applying_twice() {
+    let cluster =
+        TestCluster::start_with(3, |_| Ok(Total(0)), |node| node.reply_table_bytes(0)).await;
+    let (_, leader, write) = write_without_response(&cluster).await;
+    assert_eq!(cluster.node(leader).write(10).await, Ok(11));
+    cluster.snapshot().await;
+    cluster.heal();
+    assert_eq!(write.await.expect("join the task"), Err(ReplicationError::Expired));
+    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(11));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
+    let mut cluster =
+        TestCluster::start_with(3, |_| Ok(Total(0)), |node| node.reply_table_bytes(1000)).await;
+    assert_eq!(cluster.node(0).write_with_key("first", 1).await, Ok(1));
+    cluster.check_replicas(|total| total.0).await.expect("equal replicas");
+    cluster.snapshot().await;
+    for node in 0..3 {
+        cluster.crash(node).await;
+        cluster.restart(node).await;
+    }
+    assert_eq!(cluster.node(1).write_with_key("first", 7).await, Ok(1));
+    for key in 0..4 {
+        cluster.node(2).write_with_key([key], 0).await.expect("write");
+    }
+    assert_eq!(cluster.node(1).write_with_key("first", 1).await, Ok(2));
+    let empty = cluster.node(1).write_with_key("", 1).await;
+    assert!(matches!(empty, Err(ReplicationError::Rejected(_))), "{empty:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions() {
+    const WRITES: u64 = 100_000;
+    let (mut cluster, mut clients) = (TestCluster::<Total>::start(3).await, JoinSet::new());
+    for _ in 0..100 {
+        let node = cluster.node(0).clone();
+        clients.spawn(async move {
+            let mut replies = Vec::new();
+            for _ in 0..WRITES / 100 {
+                replies.push(node.write(1).await.expect("write"));
+            }
+            replies
+        });
+    }
+    for fault in 1..=6 {
+        let progress =
+            cluster.node(0).wait_for(|total| (total.0 > fault * WRITES / 8).then_some(()));
+        progress.await.expect("wait");
+        let leader = cluster.leader().await;
+        if leader == 0 || fault % 2 == 0 {
+            cluster.partition(&[leader]);
+            cluster.leader().await;
+            cluster.snapshot().await;
+            cluster.heal();
+        } else {
+            cluster.crash(leader).await;
+            cluster.restart(leader).await;
+        }
+    }
+    let mut replies = clients.join_all().await.concat();
+    replies.sort_unstable();
+    assert!(replies.into_iter().eq(1..=WRITES), "each reply occurs once");
+    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(WRITES));
+    assert!(cluster.node(0).applied_index().0 < WRITES / 2, "writes share entries");
+}
+
+#[tokio::test]
+async fn a_write_that_is_not_polled_or_is_dropped_holds_up_no_other() {
+    let cluster = TestCluster::<Total>::start(1).await;
+    let node = cluster.node(cluster.leader().await);
+    let mut stalled: Vec<_> = (0..3).map(|_| Box::pin(node.write(0))).collect();
+    for write in &mut stalled {
+        let _ = poll_fn(|context| Poll::Ready(write.as_mut().poll(context))).await;
+    }
+    drop(stalled.remove(1));
+    assert_eq!(in_time("the write completes", node.write(1)).await, Ok(1));
+    assert_eq!(node.write_batch([1, 2, 3]).await, Ok(vec![2, 4, 7]));
+    assert_eq!(node.write_batch([]).await, Ok(Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_task_moves_with_the_leadership_and_waiting_ends_with_the_node() {
+    let mut cluster = TestCluster::<Total>::start(3).await;
+    let ((started, mut starts), mut tasks) = (mpsc::unbounded_channel(), JoinSet::new());
+    for number in 0..3 {
+        let (node, started) = (cluster.node(number).clone(), started.clone());
+        tasks.spawn(async move {
+            let task = |term| {
+                let (is_running, receiver) = mpsc::channel::<()>(1);
+                started.send((number, term, receiver)).expect("the test is listening");
+                async move {
+                    std::future::pending::<()>().await;
+                    drop(is_running)
+                }
+            };
+            node.while_leader(task).await
+        });
+    }
+    let (first, term, mut is_running) = starts.recv().await.expect("a task starts");
+    cluster.partition(&[first]);
+    assert_eq!(in_time("the task is dropped", is_running.recv()).await, None);
+    let (_, later, _) = starts.recv().await.expect("another task starts");
+    assert!(later > term);
+
+    let node = cluster.node(first).clone();
+    let waiting = pin!(node.wait_for(|_| None::<()>));
+    let (waited, ()) = tokio::join!(waiting, cluster.crash(first));
+    assert!(matches!(waited, Err(ReplicationError::NotDone(_))), "{waited:?}");
+    let ended = tasks.join_next().await.expect("three tasks").expect("join the task");
+    assert!(matches!(ended, Err(ReplicationError::NotDone(_))), "{ended:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_apply_that_depends_on_hash_order_is_caught() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Shuffled(Vec<u32>);
+
+    impl Replicated for Shuffled {
+        type Command = u32;
+        type Reply = ();
+
+        fn apply(&mut self, count: u32) {
+            self.0.extend((0..count).collect::<HashSet<_>>());
+        }
+    }
+
+    let cluster = TestCluster::<Shuffled>::start(3).await;
+    cluster.node(0).write(100).await.expect("write");
+    assert_eq!(cluster.check_replicas(|state| state.0.len()).await, Ok(100));
+    let divergence = cluster.check_replicas(|state| state.0.clone()).await.expect_err("differ");
+    assert!(divergence.to_string().contains("not deterministic"), "{divergence}");
+}
+
+#[tokio::test]
+async fn a_machine_that_stores_no_rows_cannot_start() {
+    struct Forgetful;
+
+    impl StateMachine for Forgetful {
+        type Command = ();
+        type Reply = ();
+
+        fn rows(&self) -> Result<Vec<Row>, BoxError> {
+            Ok(Vec::new())
+        }
+
+        fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError> {
+            batch.apply(Ok).map(drop)
+        }
+
+        fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
+            Err("not needed".into())
+        }
+
+        fn restore_snapshot(&mut self, _: &mut dyn Read) -> Result<(), BoxError> {
+            Err("not needed".into())
+        }
+    }
+
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let started =
+        ReplicatedNode::builder().data_dir(directory.path()).start_with(|_| Ok(Forgetful));
+    let error = started.await.err().expect("the start fails").to_string();
+    assert!(error.contains("`StateMachine::rows` must return"), "{error}");
+}
+
+/// Keeps the counters and gauges by their names.
+#[derive(Default)]
+struct Values(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
+
+impl Values {
+    fn get(&self, name: &str) -> Arc<AtomicU64> {
+        Arc::clone(self.0.lock().expect("lock").entry(name.to_owned()).or_default())
+    }
+}
+
+impl Recorder for Values {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        Counter::from_arc(self.get(key.name()))
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::from_arc(self.get(key.name()))
+    }
+
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        self.get(key.name());
+        Histogram::noop()
+    }
+}
+
+#[tokio::test]
+async fn metrics_reach_the_recorder_and_are_documented() {
+    let values = Values::default();
+    let _installed = metrics::set_default_local_recorder(&values);
+    let node = ReplicatedNode::<Total>::builder().in_memory().start().await.expect("start node");
+    for _ in 0..2 {
+        node.write_with_key("key", 1).await.expect("write");
+    }
+    node.take_snapshot().await.expect("take a snapshot");
+    let value = |name| values.get(name).load(Ordering::Relaxed);
+    assert_eq!(value("raft_commands_total"), 2);
+    assert_eq!(value("raft_write_duplicates_total"), 1);
+    assert_eq!(value("raft_snapshots_taken_total"), 1);
+    until("the node is reported as the leader", || value("raft_is_leader") != 0).await;
+    node.stop().await;
+    assert_eq!(value("raft_is_leader"), 0);
+    for name in values.0.lock().expect("lock").keys() {
+        assert!(include_str!("../../src/lib.rs").contains(&format!("`{name}`")), "{name}");
+    }
+}
