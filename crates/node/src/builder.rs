@@ -142,8 +142,8 @@ impl NodeBuilder {
         pre_vote(pre_vote: bool);
         snapshot_entries(entries: u64);
         catch_up_log_bytes(bytes: u64);
-        raft_limits(limits: Limits);
-        driver_limits(limits: DriverLimits);
+        raft_limits(change: impl FnOnce(&mut Limits));
+        driver_limits(change: impl FnOnce(&mut DriverLimits));
         threads(threads: Threads);
         log_store(store: impl LogStore + 'static);
         snapshot_store(store: Arc<dyn SnapshotStore>);

@@ -282,15 +282,20 @@ impl<S> Builder<S> {
         self
     }
 
-    /// The limits of the Raft protocol.
-    pub fn raft_limits(mut self, limits: Limits) -> Self {
-        self.settings.raft_limits = limits;
+    /// Changes limits of the Raft protocol. The limits that `change` does not assign keep their
+    /// current values.
+    ///
+    /// ```
+    /// let builder = raft_replica::Builder::new().raft_limits(|limits| limits.message_entries = 64);
+    /// ```
+    pub fn raft_limits(mut self, change: impl FnOnce(&mut Limits)) -> Self {
+        change(&mut self.settings.raft_limits);
         self
     }
 
-    /// The limits of the driver.
-    pub fn driver_limits(mut self, limits: DriverLimits) -> Self {
-        self.settings.driver_limits = limits;
+    /// Changes limits of the driver, in the same way as [`Builder::raft_limits`].
+    pub fn driver_limits(mut self, change: impl FnOnce(&mut DriverLimits)) -> Self {
+        change(&mut self.settings.driver_limits);
         self
     }
 
@@ -358,5 +363,20 @@ impl<S> Builder<S> {
     /// after the initial members and the cluster token are set.
     pub fn bootstrap(&self) -> SnapshotMeta {
         self.settings.bootstrap()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changing_one_limit_keeps_the_others() {
+        let limits = |builder: Builder| {
+            builder.raft_limits(|limits| limits.message_entries = 7).settings.raft_limits
+        };
+        let defaults = Builder::new().settings.raft_limits;
+        assert_eq!(limits(Builder::new()), Limits { message_entries: 7, ..defaults });
+        assert_eq!(limits(Builder::new().snapshot_entries(50)).snapshot_entries, 50);
     }
 }

@@ -64,7 +64,7 @@ impl Cluster {
             .name(name)
             .initial_members(self.members.clone())
             .data_dir(self.directory.path().join(name))
-            .raft_limits(limits)
+            .raft_limits(|current| *current = limits)
             .heartbeat_interval(Duration::from_millis(50))
             .election_timeout(Duration::from_millis(500))
     }

@@ -6,7 +6,7 @@ use balsa::replica::Ending;
 // All types that a user needs must be exported by `balsa`.
 use balsa::{
     Access, AuthError, AuthSettings, AutoCompaction, Client, Compare, CompareOperand,
-    CompareResult, Consistency, Error, KeyRange, KvError, Limits, Node, PutRequest, RangeRequest,
+    CompareResult, Consistency, Error, KeyRange, KvError, Node, PutRequest, RangeRequest,
     RequestOp, StartError, TxnRequest,
 };
 use tempfile::TempDir;
@@ -65,10 +65,10 @@ async fn writes_can_be_read_and_survive_a_restart() {
 #[tokio::test]
 async fn a_state_moves_between_memory_and_disk() {
     let directory = TempDir::new().unwrap();
-    let limits = Limits { snapshot_entries: 20, trailing_bytes: 0, ..Limits::default() };
     let mut written = 0;
     for in_memory in [true, false, true, false] {
-        let builder = Node::builder().data_dir(directory.path()).raft_limits(limits.clone());
+        let builder = Node::builder().data_dir(directory.path()).snapshot_entries(20);
+        let builder = builder.raft_limits(|limits| limits.trailing_bytes = 0);
         let builder = if in_memory { builder.state_in_memory() } else { builder };
         let node = builder.start().await.expect("start node");
         let client = node.client();
