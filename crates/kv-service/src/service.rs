@@ -140,9 +140,9 @@ impl KvService {
     }
 
     /// Like [`KvService::stop`], but without a leader transfer.
-    pub async fn end(self) -> Ending {
+    pub async fn stop_without_transfer(self) -> Ending {
         self.client.inner.stopping.cancel();
-        let ending = self.node.end().await;
+        let ending = self.node.stop_without_transfer().await;
         self.close().await;
         ending
     }
@@ -156,7 +156,7 @@ impl KvService {
 
 /// Shuts down a node that has failed to start. Its threads have the files open until they end.
 async fn abandon(node: RunningNode<Reply>, error: StartError) -> StartError {
-    node.end().await;
+    node.stop_without_transfer().await;
     node.close().await;
     error
 }

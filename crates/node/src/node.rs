@@ -48,7 +48,7 @@ impl Node {
 
     /// Like [`Node::stop`], but without a leader transfer. Use it when the whole cluster is
     /// stopping.
-    pub async fn end(self) -> Ending {
-        self.0.end().await
+    pub async fn stop_without_transfer(self) -> Ending {
+        self.0.stop_without_transfer().await
     }
 }

@@ -44,16 +44,16 @@ impl<R: Send + 'static> RunningNode<R> {
     }
 
     /// Transfers leadership, if this node is the leader and there is another voter, then stops like
-    /// [`RunningNode::end`].
+    /// [`RunningNode::stop_without_transfer`].
     pub async fn stop(&self) -> Ending {
         if !self.replica.has_ended() {
             self.transfer_leadership().await;
         }
-        self.end().await
+        self.stop_without_transfer().await
     }
 
     /// Completes all pending calls, makes the state durable and closes the connections.
-    pub async fn end(&self) -> Ending {
+    pub async fn stop_without_transfer(&self) -> Ending {
         let ending = self.replica.stop().await;
         if let Net::Grpc(transport) = &self.net {
             let transport = Arc::clone(transport);

@@ -145,7 +145,11 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     notify_systemd("STOPPING=1");
     let stopping = async {
         server.shutdown().await;
-        let stopped = if whole_cluster_stops { node.end().await } else { node.stop().await };
+        let stopped = if whole_cluster_stops {
+            node.stop_without_transfer().await
+        } else {
+            node.stop().await
+        };
         if let Some(traces) = traces {
             traces.shutdown().await;
         }
