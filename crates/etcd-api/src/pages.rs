@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 
 use crate::call::Call;
 use crate::metrics::Metrics;
-use crate::version;
+use crate::{status, version};
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -118,7 +118,7 @@ pub fn peer_page(client: &Client, path: &str) -> Option<Page> {
             }
             Err(error) => Response::builder()
                 .status(StatusCode::INTERNAL_SERVER_ERROR)
-                .body(format!("{error}\n")),
+                .body(format!("{}\n", status::message(&error))),
         },
         _ => return None,
     };
@@ -244,7 +244,7 @@ async fn check_health(
         return Err("RAFT NO LEADER".to_owned());
     }
     let read = read_one_key(pages, is_serializable).await;
-    read.map_err(|error| format!("RANGE ERROR:{error}"))
+    read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
 }
 
 /// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
@@ -403,10 +403,10 @@ impl Check {
                 }
             }
             Check::SerializableRead => {
-                read_one_key(pages, true).await.map_err(|error| error.to_string())
+                read_one_key(pages, true).await.map_err(|error| status::message(&error))
             }
             Check::LinearizableRead => {
-                read_one_key(pages, false).await.map_err(|error| error.to_string())
+                read_one_key(pages, false).await.map_err(|error| status::message(&error))
             }
             Check::NonLearner
                 if pages.client.replica().leadership().borrow().role == RoleName::Learner =>

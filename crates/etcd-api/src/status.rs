@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 /// The status for a store error.
 pub fn of_error(error: Error) -> Status {
-    Status::new(code(&error), error.to_string())
+    Status::new(code(&error), message(&error))
 }
 
 /// The status for an error in the `Lock` and `Election` services. The code is nearly always
@@ -18,13 +18,13 @@ pub fn of_error(error: Error) -> Status {
 pub fn of_lock_error(error: Error) -> Status {
     match error {
         Error::Stopped => of_error(error),
-        _ => Status::unknown(error.to_string()),
+        _ => Status::unknown(message(&error)),
     }
 }
 
 /// The status for an invalid request.
 pub fn of_kv_error(error: KvError) -> Status {
-    Status::new(kv_code(error), error.to_string())
+    of_error(error.into())
 }
 
 /// The status for a request that learners do not serve.
@@ -34,7 +34,7 @@ pub fn learner() -> Status {
 
 /// The status for a request that requires a leader, while there is none.
 pub fn no_leader() -> Status {
-    Status::unavailable(Error::NoLeader.to_string())
+    of_error(Error::NoLeader)
 }
 
 /// The status for requests and streams that end because the node is stopping.
@@ -62,7 +62,7 @@ pub fn sent_too_slowly() -> Status {
 pub fn too_many_fields() -> Status {
     Status::invalid_argument(format!(
         "{}: it has too many operations for this member's memory limit",
-        Error::TooLarge
+        message(&Error::TooLarge)
     ))
 }
 
@@ -79,6 +79,28 @@ pub fn too_large_without_user() -> Status {
 /// The status for an etcd method that is not implemented yet.
 pub fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
+}
+
+/// The text that a client receives for a store error. etcd prefixes the errors of its server, but
+/// not those that come from its libraries. Most errors that only Balsa has are not prefixed either.
+pub fn message(error: &Error) -> String {
+    let has_no_prefix = matches!(
+        error,
+        Error::Request(
+            KvError::EmptyWatchRange
+                | KvError::DuplicateWatchId
+                | KvError::BadCommand
+                | KvError::Auth(AuthError::NoPassword | AuthError::PasswordTooLong)
+        ) | Error::ResponseTooLarge { .. }
+            | Error::ReadTooLarge { .. }
+            | Error::EventsTooLarge
+            | Error::LockLost
+            | Error::NotElected
+            | Error::NoSpaceToReclaim
+            | Error::NeedsUpgrade { .. }
+            | Error::Storage(_)
+    );
+    if has_no_prefix { error.to_string() } else { format!("etcdserver: {error}") }
 }
 
 /// The status code for a store error.
@@ -261,11 +283,32 @@ mod tests {
             (Error::Members(ChangeRejection::Unhealthy), Code::Unavailable, "unhealthy cluster"),
         ];
         for (error, code, message) in expected {
+            assert_eq!(error.to_string(), message, "only the wire format has the prefix");
             let status = of_error(error);
             assert_eq!(
                 (status.code(), status.message()),
                 (code, &*format!("etcdserver: {message}"))
             );
+        }
+    }
+
+    #[test]
+    fn errors_of_the_libraries_of_etcd_have_no_prefix() {
+        for (error, expected) in [
+            (KvError::EmptyWatchRange.into(), "mvcc: watcher range is empty"),
+            (
+                KvError::DuplicateWatchId.into(),
+                "mvcc: duplicate watch ID provided on the WatchStream",
+            ),
+            (
+                AuthError::NoPassword.into(),
+                "auth: authentication failed, password was given for no password user",
+            ),
+            (AuthError::PasswordTooLong.into(), "bcrypt: password length exceeds 72 bytes"),
+            (Error::LockLost, "mutex: session is expired"),
+            (Error::NotElected, "election: not leader"),
+        ] {
+            assert_eq!(message(&error), expected);
         }
     }
 

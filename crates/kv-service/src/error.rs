@@ -7,15 +7,15 @@ use raft_net::ChangeRejection;
 use raft_replica::{CallError, lacks_leader};
 use raft_storage::StorageError;
 
-/// Why a request failed. The messages are those of etcd where etcd has one, because clients match
-/// on them.
+/// Why a request failed. Where etcd has a message for the error, this is that message without the
+/// prefix `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The request is invalid, now and on every node.
     #[error(transparent)]
     Request(#[from] KvError),
     /// The request exceeds the size limit.
-    #[error("etcdserver: request is too large")]
+    #[error("request is too large")]
     TooLarge,
     /// The deletion or transaction was executed, but its response exceeds the size limit.
     #[error(
@@ -43,16 +43,16 @@ pub enum Error {
     )]
     EventsTooLarge,
     /// The node is at its limit of requests. Nothing was done; retry later.
-    #[error("etcdserver: too many requests")]
+    #[error("too many requests")]
     TooManyRequests,
     /// There is no leader. Nothing was done.
-    #[error("etcdserver: no leader")]
+    #[error("no leader")]
     NoLeader,
     /// The leader changed during the request. A write may have been executed.
-    #[error("etcdserver: leader changed")]
+    #[error("leader changed")]
     LeaderChanged,
     /// The request timed out. A write may have been executed.
-    #[error("etcdserver: request timed out")]
+    #[error("request timed out")]
     TimedOut,
     /// The lease ended while its key waited for a lock. The message is that of etcd's Go client.
     #[error("mutex: session is expired")]
@@ -62,23 +62,23 @@ pub enum Error {
     #[error("election: not leader")]
     NotElected,
     /// The node is stopping. A write may have been executed.
-    #[error("etcdserver: server stopped")]
+    #[error("server stopped")]
     Stopped,
     /// The membership change was rejected. Nothing was done.
-    #[error("etcdserver: {}", etcd_message(*.0))]
+    #[error("{}", etcd_message(*.0))]
     Members(ChangeRejection),
     /// The membership change may have been made, or may still be. Check the list of members before
     /// a retry.
-    #[error("etcdserver: request timed out")]
+    #[error("request timed out")]
     ChangeUnknown,
     /// Only the leader can do this. Nothing was done.
-    #[error("etcdserver: not leader")]
+    #[error("not leader")]
     NotLeader,
     /// The node that should become the leader is not a voter. Nothing was done.
-    #[error("etcdserver: bad leader transferee")]
+    #[error("bad leader transferee")]
     BadTransferee,
     /// The new leader did not take over in time. It may still do so.
-    #[error("etcdserver: request timed out, leader transfer took too long")]
+    #[error("request timed out, leader transfer took too long")]
     TransferTimedOut,
     /// Defragmentation needs temporary disk space, and there is too little.
     #[error("the disk has too little free space for defragmentation; free some space first")]

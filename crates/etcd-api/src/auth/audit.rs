@@ -20,9 +20,9 @@ use kv_service::server::Auditor;
 use kv_statemachine::auth::Need;
 use serde_json::{Value, json};
 
-use crate::clients;
 use crate::metrics::Metrics;
 use crate::slow::shorten;
+use crate::{clients, status};
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -104,7 +104,7 @@ impl Auditor for Call {
         for (name, json) in [
             ("keys", keys.map(|keys| format!("[{keys}]"))),
             ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
-            ("error", rejection.map(|error| json!(error.to_string()).to_string())),
+            ("error", rejection.map(|error| json!(status::message(error)).to_string())),
         ] {
             fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
         }

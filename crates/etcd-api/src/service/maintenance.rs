@@ -187,7 +187,7 @@ fn quota(status: &NodeStatus) -> i64 {
 
 fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::StatusResponse {
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-    let no_leader = status.leader.is_none().then(|| Error::NoLeader.to_string());
+    let no_leader = status.leader.is_none().then(|| status::message(&Error::NoLeader));
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());

@@ -132,7 +132,9 @@ impl Stream for Responses {
                     }
                     // On this code, clients log in again and resume their watches on a new stream.
                     Err(error) if error.auth().is_some() => {
-                        return Poll::Ready(Some(Err(Status::unavailable(error.to_string()))));
+                        return Poll::Ready(Some(Err(Status::unavailable(status::message(
+                            &error,
+                        )))));
                     }
                     Err(error) => return Poll::Ready(Some(Err(status::of_error(error)))),
                 }
@@ -252,9 +254,10 @@ impl Responses {
 
 /// As in etcd, auth errors are formatted like a Go gRPC status. Clients compare the text.
 fn cancel_reason(error: &Error) -> String {
+    let message = status::message(error);
     match error.auth() {
-        Some(_) => format!("rpc error: code = {:?} desc = {error}", status::code(error)),
-        None => error.to_string(),
+        Some(_) => format!("rpc error: code = {:?} desc = {message}", status::code(error)),
+        None => message,
     }
 }
 

@@ -89,65 +89,66 @@ impl fmt::Display for AuthChange {
     }
 }
 
-/// Why a caller or an [`AuthChange`] is rejected. The messages are exactly etcd's.
+/// Why a caller or an [`AuthChange`] is rejected. The messages are etcd's, like those of
+/// [`KvError`](crate::KvError).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum AuthError {
     /// The caller is anonymous, or a new user has no name.
-    #[error("etcdserver: user name is empty")]
+    #[error("user name is empty")]
     EmptyUser,
     /// The caller lacks a permission.
-    #[error("etcdserver: permission denied")]
+    #[error("permission denied")]
     PermissionDenied,
     /// The login is outdated. The client must log in again.
-    #[error("etcdserver: revision of auth store is old")]
+    #[error("revision of auth store is old")]
     OldRevision,
     /// The token is invalid or has expired. The client must log in again.
-    #[error("etcdserver: invalid auth token")]
+    #[error("invalid auth token")]
     InvalidToken,
     /// A login with an unknown name or a wrong password.
-    #[error("etcdserver: authentication failed, invalid user ID or password")]
+    #[error("authentication failed, invalid user ID or password")]
     LoginFailed,
     /// A login by a passwordless user.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPassword,
     /// A login while authentication is disabled. Clients continue without a token.
-    #[error("etcdserver: authentication is not enabled")]
+    #[error("authentication is not enabled")]
     NotEnabled,
     /// The new password is so long that bcrypt would truncate it.
     #[error("bcrypt: password length exceeds 72 bytes")]
     PasswordTooLong,
     /// Authentication cannot be enabled without the user `root`.
-    #[error("etcdserver: root user does not exist")]
+    #[error("root user does not exist")]
     NoRootUser,
     /// Authentication cannot be enabled while the user `root` lacks the role `root`.
-    #[error("etcdserver: root user does not have root role")]
+    #[error("root user does not have root role")]
     NoRootRole,
     /// The change would lock `root` out, or a permission is invalid.
-    #[error("etcdserver: invalid auth management")]
+    #[error("invalid auth management")]
     InvalidChange,
     /// A new user has the name of an existing one.
-    #[error("etcdserver: user name already exists")]
+    #[error("user name already exists")]
     UserExists,
     /// There is no such user.
-    #[error("etcdserver: user name not found")]
+    #[error("user name not found")]
     UserNotFound,
     /// A new role has no name.
-    #[error("etcdserver: role name is empty")]
+    #[error("role name is empty")]
     EmptyRole,
     /// A new role has the name of an existing one.
-    #[error("etcdserver: role name already exists")]
+    #[error("role name already exists")]
     RoleExists,
     /// There is no such role.
-    #[error("etcdserver: role name not found")]
+    #[error("role name not found")]
     RoleNotFound,
     /// The user does not have the role to revoke.
-    #[error("etcdserver: role is not granted to the user")]
+    #[error("role is not granted to the user")]
     RoleNotGranted,
     /// A request to grant a permission contains none.
-    #[error("etcdserver: permission not given")]
+    #[error("permission not given")]
     PermissionNotGiven,
     /// The role does not have the permission to revoke.
-    #[error("etcdserver: permission is not granted to the role")]
+    #[error("permission is not granted to the role")]
     PermissionNotGranted,
 }
 

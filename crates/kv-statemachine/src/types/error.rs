@@ -4,44 +4,45 @@ use raft_storage::StorageError;
 
 use crate::types::auth::AuthError;
 
-/// Why a request was rejected. Every node rejects it the same way. The messages match etcd's
-/// exactly, because clients compare them. Each variant's description ends with its gRPC status.
+/// Why a request was rejected. Every node rejects it the same way. Clients compare the
+/// messages, so they are etcd's, without the prefix `etcdserver: ` that the gRPC API adds. Each
+/// variant's description ends with its gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum KvError {
     /// A key is empty. Invalid argument.
-    #[error("etcdserver: key is not provided")]
+    #[error("key is not provided")]
     EmptyKey,
     /// `ignore_value` or `ignore_lease` on a missing key, or an empty transaction step. Invalid
     /// argument.
-    #[error("etcdserver: key not found")]
+    #[error("key not found")]
     KeyNotFound,
     /// A value together with `ignore_value`. Invalid argument.
-    #[error("etcdserver: value is provided")]
+    #[error("value is provided")]
     ValueProvided,
     /// A lease together with `ignore_lease`. Invalid argument.
-    #[error("etcdserver: lease is provided")]
+    #[error("lease is provided")]
     LeaseProvided,
     /// The request would compare, delete, replace or read more than the [`limits`](crate::limits)
     /// allow. etcd has no such limits. Invalid argument.
-    #[error("etcdserver: request is too large")]
+    #[error("request is too large")]
     TooLarge,
     /// [`KvError::TooLarge`] for a deletion outside a transaction. Invalid argument.
-    #[error("etcdserver: request is too large: delete smaller ranges, one after the other")]
+    #[error("request is too large: delete smaller ranges, one after the other")]
     DeletionTooLarge,
     /// A transaction with too many steps. Invalid argument.
-    #[error("etcdserver: too many operations in txn request")]
+    #[error("too many operations in txn request")]
     TooManyOps,
     /// A transaction that writes a key twice. Invalid argument.
-    #[error("etcdserver: duplicate key given in txn request")]
+    #[error("duplicate key given in txn request")]
     DuplicateKey,
     /// An unknown sort order or target. Invalid argument.
-    #[error("etcdserver: invalid sort option")]
+    #[error("invalid sort option")]
     InvalidSortOption,
     /// A revision below the last compaction. Out of range.
-    #[error("etcdserver: mvcc: required revision has been compacted")]
+    #[error("mvcc: required revision has been compacted")]
     Compacted,
     /// A revision that does not exist yet. Out of range.
-    #[error("etcdserver: mvcc: required revision is a future revision")]
+    #[error("mvcc: required revision is a future revision")]
     FutureRevision,
     /// A watch on an empty range. Invalid argument.
     #[error("mvcc: watcher range is empty")]
@@ -50,30 +51,30 @@ pub enum KvError {
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateWatchId,
     /// This member's watches use too much memory. etcd has no such limit. Resource exhausted.
-    #[error("etcdserver: too many watchers")]
+    #[error("too many watchers")]
     TooManyWatchers,
     /// A lease that does not exist. Not found.
-    #[error("etcdserver: requested lease not found")]
+    #[error("requested lease not found")]
     LeaseNotFound,
     /// A new lease with the id of an existing one. Failed precondition.
-    #[error("etcdserver: lease already exists")]
+    #[error("lease already exists")]
     LeaseExists,
     /// A lease with a TTL above [`MAX_LEASE_TTL_SECONDS`](crate::limits::MAX_LEASE_TTL_SECONDS).
     /// Out of range.
-    #[error("etcdserver: too large lease TTL")]
+    #[error("too large lease TTL")]
     LeaseTtlTooLarge,
     /// A put that would give its lease more keys than one revision can delete. etcd has no such
     /// limit. Invalid argument.
-    #[error("etcdserver: request is too large: the lease has too many keys, use another one")]
+    #[error("request is too large: the lease has too many keys, use another one")]
     LeaseTooLarge,
     /// A member that is not in the cluster. Not found.
-    #[error("etcdserver: member not found")]
+    #[error("member not found")]
     MemberNotFound,
     /// A put while a member is low on space. Resource exhausted.
-    #[error("etcdserver: mvcc: database space exceeded")]
+    #[error("mvcc: database space exceeded")]
     NoSpace,
     /// A write while a member's data is corrupt. Data loss.
-    #[error("etcdserver: corrupt cluster")]
+    #[error("corrupt cluster")]
     Corrupt,
     /// The caller is not authorized, or an auth change is invalid. The status depends on the cause.
     #[error(transparent)]

@@ -44,7 +44,7 @@ fn empty_keys_are_rejected() {
         Compare { range: empty, result: CompareResult::Equal, operand: CompareOperand::Version(0) };
     let request = TxnRequest { compare: vec![compare], ..TxnRequest::default() };
     assert_eq!(check_txn(&request, 128), Err(KvError::EmptyKey));
-    assert_eq!(KvError::EmptyKey.to_string(), "etcdserver: key is not provided");
+    assert_eq!(KvError::EmptyKey.to_string(), "key is not provided");
 }
 
 #[test]

@@ -162,9 +162,9 @@ async fn without_a_majority_only_serializable_reads_work() {
     let node = cluster.builder("n1").client_limits(limits).start().await.unwrap();
     let client = node.client();
     let error = client.put("a", "2").await.unwrap_err();
-    assert_eq!(error.to_string(), "etcdserver: request timed out");
+    assert_eq!(error.to_string(), "request timed out");
     let error = client.get("a").await.unwrap_err();
-    assert_eq!(error.to_string(), "etcdserver: request timed out");
+    assert_eq!(error.to_string(), "request timed out");
     let request = RangeRequest::of(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
     assert!(read.expect("serializable read without a leader").revision <= 2);

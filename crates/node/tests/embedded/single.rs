@@ -94,7 +94,7 @@ async fn invalid_requests_get_the_errors_of_etcd() {
     let client = node.client();
     assert_eq!(client.put("", "1").await, Err(Error::Request(KvError::EmptyKey)));
     let huge = client.put("a", vec![0; 2 << 20]).await.unwrap_err();
-    assert_eq!(huge.to_string(), "etcdserver: request is too large");
+    assert_eq!(huge.to_string(), "request is too large");
     let future = RangeRequest { revision: 99, ..keys(KeyRange::single("a")) };
     let rejected = client.range(future, Consistency::Serializable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::FutureRevision)));
