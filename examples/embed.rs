@@ -2,7 +2,8 @@
 //!
 //! `cargo run -p balsa-examples --bin embed`
 
-use balsa::{Consistency, KeyRange, Node, RangeRequest};
+use balsa::kv::{KeyRange, RangeRequest};
+use balsa::{Consistency, Node};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -48,14 +48,14 @@ pub async fn check(
     let checks_host = !access.hosts.is_empty() && request.extensions().get::<OverTls>().is_none();
     if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
         let text = format!(
-            "the host {host:?} is not allowed; if it is a name of this node, start the node with \
-             --host-whitelist {host:?}"
+            "the host {host:?} is not allowed; if it is a name of this node, add it to the \
+             node's host whitelist"
         );
         return pages::failure(StatusCode::MISDIRECTED_REQUEST, &text);
     }
     let origin = access.allowed_origin(request.headers());
     if origin.is_none() && is_foreign_websocket(&request) {
-        return pages::failure(StatusCode::FORBIDDEN, "the origin is not allowed; see --cors");
+        return pages::failure(StatusCode::FORBIDDEN, "the origin is not an allowed CORS origin");
     }
     let mut response = match *request.method() {
         // A CORS preflight request.

@@ -57,15 +57,15 @@ pub enum DiscoveryError {
     /// This many other members registered first.
     #[error(
         "discovery: cluster is full: {0} other members have registered with this token. For a new \
-         cluster, use a new token. To join theirs, add this member to it (kvctl member add), and \
-         start it without the flags for discovery"
+         cluster, use a new token. To join theirs, add this member to it, and start the member \
+         without discovery"
     )]
     Full(usize),
     /// The only initial member had already registered before this start.
     #[error(
         "discovery: this member has already bootstrapped a cluster with this token, but its data \
          directory is empty. It would bootstrap a second one with the same id. To join the first, \
-         add the member again (kvctl member add). For a new cluster, use a new token"
+         add the member again. For a new cluster, use a new token"
     )]
     BootstrappedBefore,
     /// Two registrations use the same member name.

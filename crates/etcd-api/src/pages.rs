@@ -92,7 +92,7 @@ pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
         any(async move |Extension(call): Extension<Arc<Call>>, method: Method, uri: Uri| {
             if !has_gateway {
                 let text =
-                    "the console needs --enable-grpc-gateway; `kvctl console` works without it";
+                    "the console needs the gRPC gateway enabled; `kvctl console` works without it";
                 return failure(StatusCode::NOT_FOUND, text);
             }
             let response = console::respond(&method, uri.path(), mode);

@@ -86,7 +86,7 @@ pub enum Error {
     /// Not all members know this kind of request yet. Nothing was done.
     #[error(
         "this request needs format version {format_version}: all members must run a release that \
-         knows it, with no lower --max-format-version"
+         knows it, with no lower maximum format version"
     )]
     NeedsUpgrade {
         /// The format version of the request.

@@ -104,12 +104,13 @@ impl NodeBuilder {
         }
 
         let wal_dir = wal_dir.map_or_else(|| etcd_dir.join(ETCD_WAL), Path::to_owned);
-        let member = read_complete_member(&database, &wal_dir).map_err(rejected)?;
+        let member = read_complete_member(&database, &wal_dir, self.names).map_err(rejected)?;
         let owner = owner(&member).map_err(|why| {
             rejected(format!(
                 "it cannot be adopted, because {why}. Balsa and etcd cannot be members of one \
-                 cluster. Stop all members, and restore each from the same snapshot or with `balsa \
-                 restore --from-data-dir` (docs/migration.md)"
+                 cluster. Stop all members, and restore each from the same snapshot or with {} \
+                 (docs/migration.md)",
+                (self.names.convert_etcd_data)(&etcd_dir.display().to_string())
             ))
         })?;
         let restore = Restore::convert(data_dir)?;

@@ -19,7 +19,7 @@ use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
 use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
 use raft_replica::membership::ChangePolicy;
-use raft_replica::{Builder, Observer, SettingNames, Threads, TransportFactory};
+use raft_replica::{Builder, Observer, Threads, TransportFactory};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
@@ -29,8 +29,8 @@ use crate::node::Node;
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.
 ///
-/// This wraps the generic [`Builder`], which works for any state machine. Error messages name the
-/// flags of the `balsa` binary; each flag has a method here.
+/// This wraps the generic [`Builder`], which works for any state machine. Each flag of the `balsa`
+/// binary that configures the node has a method here.
 pub struct NodeBuilder {
     pub(crate) replica: Builder,
     pub(crate) kv: KvSettings,
@@ -38,6 +38,7 @@ pub struct NodeBuilder {
     disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
+    pub(crate) names: &'static SettingNames,
 }
 
 /// Why a node failed to start.
@@ -48,14 +49,17 @@ pub enum StartError {
     Replica(#[from] raft_replica::StartError),
     /// The directory holds etcd's data, which a new, empty store would replace.
     #[error(
-        "{directory} holds the data of etcd, and balsa would begin with an empty store. To keep the \
-         data, convert them (docs/migration.md): balsa restore --from-data-dir {directory} \
-         --data-dir NEW --name NAME --initial-cluster MEMBERS. To begin without them, name an empty \
-         directory with --data-dir"
+        "{directory} holds the data of etcd, and the node would begin with an empty store. To keep \
+         the data, convert it with {} (docs/migration.md). To begin without it, name an empty \
+         directory with {}",
+        (.names.convert_etcd_data)(.directory),
+        .names.data_dir
     )]
     EtcdData {
         /// The directory with etcd's data.
         directory: String,
+        /// How the message refers to settings.
+        names: &'static SettingNames,
     },
     /// The initial corruption check failed.
     #[error(transparent)]
@@ -68,20 +72,40 @@ impl From<StorageError> for StartError {
     }
 }
 
-const FLAGS: SettingNames = SettingNames {
-    name: "--name",
-    initial_members: "--initial-cluster",
-    advertise_peer: "--initial-advertise-peer-urls",
-    join: "--join",
-    relocate: "--relocate",
-    join_existing: "--initial-cluster-state existing",
-    force_new_cluster: "--force-new-cluster",
-    peer_tls: "--peer-cert-file and --peer-key-file",
-    catch_up_log_bytes: "--catch-up-log-bytes",
-    add_member: |member| {
-        format!("kvctl member add {} --peer-urls={}", member.name, member.peer_urls.join(","))
-    },
-};
+/// How errors and log messages refer to settings. A message that tells an operator what to change
+/// must use the names that the operator knows, such as the application's command-line flags.
+#[derive(Debug)]
+pub struct SettingNames {
+    /// The settings that do not depend on the state machine.
+    pub replica: raft_replica::SettingNames,
+    /// Stands for [`NodeBuilder::data_dir`].
+    pub data_dir: &'static str,
+    /// Stands for [`RestoreSource::UncheckedFile`](crate::backup::RestoreSource::UncheckedFile).
+    pub unchecked_file: &'static str,
+    /// Stands for [`RestoreSource::EtcdDataDir`](crate::backup::RestoreSource::EtcdDataDir).
+    pub from_etcd_data_dir: &'static str,
+    /// Stands for the location of etcd's WAL, in a restore or an adoption.
+    pub etcd_wal_dir: &'static str,
+    /// Describes how to restore from the etcd data directory at the given path.
+    pub convert_etcd_data: fn(&str) -> String,
+}
+
+impl SettingNames {
+    /// The default: the methods and types of this library.
+    pub const LIBRARY: SettingNames = SettingNames {
+        replica: raft_replica::SettingNames {
+            add_member: |member| {
+                format!("`Client::member_add` with {}", member.peer_urls.join(","))
+            },
+            ..raft_replica::SettingNames::BUILDER_METHODS
+        },
+        data_dir: "`Builder::data_dir`",
+        unchecked_file: "`RestoreSource::UncheckedFile`",
+        from_etcd_data_dir: "`RestoreSource::EtcdDataDir`",
+        etcd_wal_dir: "`wal_dir`",
+        convert_etcd_data: |_| "`NodeBuilder::restore` and `RestoreSource::EtcdDataDir`".to_owned(),
+    };
+}
 
 impl Node {
     /// A builder with the default settings.
@@ -92,13 +116,15 @@ impl Node {
 
 impl Default for NodeBuilder {
     fn default() -> NodeBuilder {
+        let names = &SettingNames::LIBRARY;
         NodeBuilder {
-            replica: Builder::new().setting_names(&FLAGS),
+            replica: Builder::new().setting_names(&names.replica),
             kv: KvSettings::default(),
             etcd_data_dir: None,
             disk_space_source: None,
             in_memory: false,
             store: None,
+            names,
         }
     }
 }
@@ -246,6 +272,13 @@ impl NodeBuilder {
         self
     }
 
+    /// How errors and log messages refer to settings. By default they name this library's methods.
+    pub fn setting_names(mut self, names: &'static SettingNames) -> NodeBuilder {
+        self.replica = self.replica.setting_names(&names.replica);
+        self.names = names;
+        self
+    }
+
     /// Whether the data directory is empty, so that startup needs the list of initial members.
     ///
     /// # Errors
@@ -303,7 +336,10 @@ impl NodeBuilder {
             return Ok(());
         }
         match self.find_etcd_data("member")? {
-            Some(found) => Err(StartError::EtcdData { directory: found.display().to_string() }),
+            Some(found) => Err(StartError::EtcdData {
+                directory: found.display().to_string(),
+                names: self.names,
+            }),
             None => Ok(()),
         }
     }

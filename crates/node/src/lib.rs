@@ -6,12 +6,44 @@
 //! default-features = false
 //! ```
 //!
-//! Begin with [`Node`]. To replicate your own state instead, use the crate
-//! [`balsa-raft-replica`](raft_replica), which is re-exported as [`replica`].
+//! A [`NodeBuilder`] starts a [`Node`], and the node's [`Client`] reads and writes without a network
+//! round trip. By default the node is a cluster of one; [`NodeBuilder::initial_members`] and
+//! [`NodeBuilder::join`] make it a member of a larger one.
+//!
+//! ```
+//! use balsa::kv::{KeyRange, RangeRequest};
+//! use balsa::{Consistency, Node};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let directory = tempfile::tempdir()?;
+//! let node = Node::builder().data_dir(directory.path()).start().await?;
+//! let client = node.client();
+//!
+//! // A put returns once a majority has synced it to disk.
+//! let mut changes = client.watch(KeyRange::prefix("colour/"))?;
+//! client.put("colour/leaf", "green").await?;
+//! client.put("colour/sky", "blue").await?;
+//!
+//! let event = changes.next().await.expect("a watch only ends after an error")?;
+//! assert_eq!(event.kv.key, "colour/leaf");
+//!
+//! let colours = RangeRequest::of(KeyRange::prefix("colour/"));
+//! assert_eq!(client.range(colours, Consistency::Linearizable).await?.count, 2);
+//! node.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Other processes reach the store through etcd's API, which `Node::serve` provides. In Rust, they
+//! use the crate [`etcd-client`](https://docs.rs/etcd-client).
+//!
+//! To replicate your own state instead, use the crate [`balsa-raft-replica`](raft_replica), which
+//! is re-exported as [`replica`].
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `server` (default) | etcd's gRPC and HTTP API as `balsa::api`, and the `balsa` binary |
+//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa::api`, and the `balsa` binary |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
@@ -24,36 +56,73 @@ mod node;
 mod restore;
 
 pub use builder::{NodeBuilder, StartError};
+pub use bytes::Bytes;
+pub use kv_service::{Client, Consistency, Error};
 pub use node::Node;
-pub use restore::{RestoreError, RestoreSource, Restored};
 
 #[cfg(feature = "server")]
 pub use etcd_api as api;
+pub use kv_service as service;
 pub use raft_replica as replica;
 
-pub use bytes::Bytes;
-pub use kv_service::{
-    AuthSettings, Backup, Client, ClientLimits, Consistency, CorruptionChecks, ElectionObserver,
-    Error, FormatVersions, Header, HeldLease, HeldLock, Inconsistent, LeaseCounts, LeaseTime,
-    MemoryLimit, NodeActivity, NodeStatus, Watch,
-};
-pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
-pub use kv_statemachine::background::AutoCompaction;
-pub use kv_statemachine::watch::{Event, EventKind, WatchCounts, WatchRequest};
-pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction};
-pub use kv_statemachine::{
-    CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
-    DeleteRangeResponse, GrantLeaseRequest, GrantLeaseResponse, HashKv, KeyRange, KeyValue,
-    KvError, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp,
-    SortOrder, SortTarget, StateHash, TxnRequest, TxnResponse,
-};
-pub use raft_core::{Index, Limits, NodeId, RoleName, Term};
-pub use raft_net::FORMAT_VERSION;
-pub use raft_net::grpc::PeerCounts;
-pub use raft_net::listener::Encryption;
-pub use raft_net::socket::ListenAddress;
-pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
-pub use raft_net::{ChangeRejection, MemberChange, MemberStatus};
-pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
-pub use raft_replica::membership::{ChangePolicy, InitialMember, cluster_id, member_id};
-pub use raft_replica::{Replicated, ReplicatedNode, ReplicationError, TransportFactory};
+/// Users, roles and permissions. [`Client`](crate::Client) manages them.
+pub mod auth {
+    pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
+}
+
+/// Taking a backup with [`Client::backup`](crate::Client::backup), and restoring one with
+/// [`NodeBuilder::restore`](crate::NodeBuilder::restore).
+pub mod backup {
+    pub use kv_service::Backup;
+
+    pub use crate::restore::{RestoreError, RestoreSource, Restored};
+}
+
+/// Members, their status and their alarms.
+pub mod cluster {
+    pub use kv_service::{
+        FormatVersions, Header, Inconsistent, LeaseCounts, NodeActivity, NodeStatus,
+    };
+    pub use kv_statemachine::watch::WatchCounts;
+    pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash};
+    pub use raft_core::{Index, NodeId, RoleName, Term};
+    pub use raft_net::grpc::PeerCounts;
+    pub use raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
+    pub use raft_replica::Ending;
+    pub use raft_replica::membership::{InitialMember, cluster_id, member_id};
+}
+
+/// The arguments of [`NodeBuilder`](crate::NodeBuilder)'s methods.
+pub mod config {
+    pub use kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
+    pub use kv_statemachine::background::AutoCompaction;
+    pub use raft_core::Limits;
+    pub use raft_driver::DriverLimits;
+    pub use raft_net::listener::Encryption;
+    pub use raft_net::socket::ListenAddress;
+    pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
+    pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
+    pub use raft_replica::membership::ChangePolicy;
+    pub use raft_replica::{Observer, Threads, TransportFactory};
+    pub use tokio_util::sync::CancellationToken;
+
+    pub use crate::builder::SettingNames;
+}
+
+/// Reading, writing and watching keys: the requests and their responses.
+pub mod kv {
+    pub use kv_service::Watch;
+    pub use kv_statemachine::watch::{Event, EventKind, WatchRequest};
+    pub use kv_statemachine::{
+        CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
+        DeleteRangeResponse, KeyRange, KeyValue, KvError, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
+    };
+}
+
+/// Leases, and the locks and elections that are built on them.
+pub mod lease {
+    pub use kv_service::server::LockKey;
+    pub use kv_service::{ElectionObserver, HeldLease, HeldLock, LeaseTime};
+    pub use kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse};
+}

@@ -15,7 +15,7 @@ use raft_replica::directory::{self, Owner};
 use raft_replica::membership::restored_cluster_id;
 use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
-use crate::builder::{NodeBuilder, open_store};
+use crate::builder::{NodeBuilder, SettingNames, open_store};
 
 /// The database and the WAL in etcd's data directory.
 pub(crate) const ETCD_DATABASE: &str = "member/snap/db";
@@ -99,7 +99,7 @@ impl NodeBuilder {
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
         let owner = settings.bootstrap_owner()?;
-        let (path, file) = source.open()?;
+        let (path, file) = source.open(self.names)?;
         let restore = directory::Restore::begin(&settings.data_dir)?;
         let restored = self.import(&restore, owner, &path, &file, revision_bump)?;
         restore.finish()?;
@@ -149,16 +149,15 @@ impl NodeBuilder {
 
 impl RestoreSource {
     /// Opens the database, and checks that it is complete.
-    fn open(&self) -> Result<(PathBuf, File), RestoreError> {
+    fn open(&self, names: &SettingNames) -> Result<(PathBuf, File), RestoreError> {
         let path = match self {
             RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join(ETCD_DATABASE),
         };
         if path.is_dir() {
-            return Err(unusable(
-                &path,
-                "it is a directory; for etcd's data directory, use --from-data-dir",
-            ));
+            let setting = names.from_etcd_data_dir;
+            let why = format!("it is a directory; for etcd's data directory, use {setting}");
+            return Err(unusable(&path, why));
         }
         if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
             return Err(unusable(&path, "it is missing, so this is not an etcd data directory"));
@@ -166,13 +165,14 @@ impl RestoreSource {
         let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
         let problem = match self {
             RestoreSource::File(_) => {
-                check_hash(&file).unwrap_or_else(|error| Some(error.to_string()))
+                check_hash(&file, names).unwrap_or_else(|error| Some(error.to_string()))
             }
             RestoreSource::UncheckedFile(_) => None,
             RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
                 let wal_dir = wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
-                read_complete_member(&file, &wal_dir).err().map(|why| {
-                    format!("{why}. To go on without such writes, restore this file with --skip-hash-check")
+                read_complete_member(&file, &wal_dir, names).err().map(|why| {
+                    let setting = names.unchecked_file;
+                    format!("{why}. To go on without such writes, restore this file with {setting}")
                 })
             }
         };
@@ -184,13 +184,15 @@ impl RestoreSource {
 }
 
 /// Checks the SHA-256 at the end of a file. Returns the problem, if any.
-fn check_hash(mut file: &File) -> io::Result<Option<String>> {
+fn check_hash(mut file: &File, names: &SettingNames) -> io::Result<Option<String>> {
     let length = file.metadata()?.len();
     // A database consists of whole pages.
     if length % 512 != SHA256_OUTPUT_LEN as u64 {
-        let why = "it does not end with a SHA-256: it is incomplete, or not a snapshot. A copy of \
-                   etcd's member/snap/db needs --skip-hash-check";
-        return Ok(Some(why.to_owned()));
+        return Ok(Some(format!(
+            "it does not end with a SHA-256: it is incomplete, or not a snapshot. A copy of etcd's \
+             member/snap/db needs {}",
+            names.unchecked_file
+        )));
     }
     let (mut hash, mut buffer) = (digest::Context::new(&SHA256), vec![0; 32 * 1024]);
     let mut left = length - SHA256_OUTPUT_LEN as u64;
@@ -218,7 +220,11 @@ pub(crate) fn open_unused(path: &Path) -> Result<File, String> {
 }
 
 /// Reads a stopped etcd's member, unless some of its writes may be only in the write-ahead log.
-pub(crate) fn read_complete_member(database: &File, wal_dir: &Path) -> Result<EtcdMember, String> {
+pub(crate) fn read_complete_member(
+    database: &File,
+    wal_dir: &Path,
+    names: &SettingNames,
+) -> Result<EtcdMember, String> {
     let listed = fs::read_dir(wal_dir).into_iter().flatten();
     let files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
     let mut files = files.map_err(|error| error.to_string())?;
@@ -226,9 +232,10 @@ pub(crate) fn read_complete_member(database: &File, wal_dir: &Path) -> Result<Et
     files.sort();
     if files.is_empty() {
         return Err(format!(
-            "it may lack writes, and {} has no log to compare it with. If etcd had a --wal-dir, \
-             pass that flag",
-            wal_dir.display()
+            "it may lack writes, and {} has no log to compare it with. If etcd had a separate \
+             WAL directory, name it with {}",
+            wal_dir.display(),
+            names.etcd_wal_dir
         ));
     }
     let files = files.iter().map(|path| File::open(path).map(BufReader::new));

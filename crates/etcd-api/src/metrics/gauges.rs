@@ -187,7 +187,7 @@ pub fn set_clients(registry: &Registry, clients: &Clients) {
     count("balsa_requests_refused_total", help, clients.rejected.get());
     let help = "Calls and connections that were ended because they stalled while others waited.";
     count("balsa_stalled_clients_total", help, clients.stalled.get());
-    let help = "Requests served by this member that exceeded --warning-apply-duration.";
+    let help = "Requests served by this member that exceeded the warning apply duration.";
     count("etcd_server_slow_apply_total", help, clients.slow_applies.get());
 }
 

@@ -194,7 +194,7 @@ fn log_shortage(shortage: Option<Shortage>, space: &SpaceUsage) {
             state_bytes,
             quota_bytes = space.quota,
             "the state has reached its quota: puts are rejected; delete keys and compact, or start \
-             all members with a larger --quota-backend-bytes"
+             all members with a larger quota"
         ),
         None => tracing::info!(free_bytes, state_bytes, "enough space again"),
     }

@@ -1,7 +1,7 @@
 //! Tests of the `Lease` service's keep-alive streams.
 
-use balsa::PutRequest;
 use balsa::api::Options;
+use balsa::kv::PutRequest;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use raft_core::RoleName;

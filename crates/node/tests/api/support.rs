@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use balsa::api::{Listeners, Metrics, Options, Server};
-use balsa::{Client, ClientLimits, MemoryLimit, Node, NodeBuilder};
+use balsa::config::{ClientLimits, MemoryLimit};
+use balsa::{Client, Node, NodeBuilder};
 use bench::process::loopback;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;

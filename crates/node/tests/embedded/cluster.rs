@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa::{ClientLimits, Consistency, Error, FORMAT_VERSION, Node, NodeBuilder, StartError};
+use balsa::cluster::FORMAT_VERSION;
+use balsa::config::ClientLimits;
+use balsa::{Consistency, Error, Node, NodeBuilder, StartError};
 use kv_statemachine::{KeyRange, RangeRequest};
 use raft_core::RoleName;
 use tempfile::TempDir;

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use balsa::{Client, Error, KvError, PutRequest};
+use balsa::kv::{KvError, PutRequest};
+use balsa::{Client, Error};
 
 use super::cluster::Cluster;
 use super::until;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use balsa::{Bytes, Client, Consistency, Error, KeyRange, RangeRequest};
+use balsa::kv::{KeyRange, RangeRequest};
+use balsa::{Bytes, Client, Consistency, Error};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa::cluster::ChangeRejection;
 use balsa::replica::Ending;
-use balsa::{ChangeRejection, Consistency, Error, Node, NodeBuilder, StartError};
+use balsa::{Consistency, Error, Node, NodeBuilder, StartError};
 use raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
 use raft_storage::files::OsFiles;
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
@@ -61,10 +62,10 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
         rejected.expect("start fails while the cluster is running").to_string()
     };
     let why = message(new_member().start().await.err());
-    assert!(why.contains("is already running") && why.contains("kvctl member add n2"), "{why}");
+    assert!(why.contains("is already running") && why.contains("`Client::member_add`"), "{why}");
     let added = one.client().member_add([url(second)], true).await.expect("add member").0;
     let why = message(new_member().start().await.err());
-    assert!(why.ends_with(": start this member with --initial-cluster-state existing"), "{why}");
+    assert!(why.ends_with(": start this member with `Builder::join_existing`"), "{why}");
 
     one.stop().await;
     let two = new_member().start().await.expect("start while no member responds");

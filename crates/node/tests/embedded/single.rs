@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use balsa::replica::Ending;
 // All types that a user needs must be exported by `balsa`.
-use balsa::{
-    Access, AuthError, AuthSettings, AutoCompaction, Client, Compare, CompareOperand,
-    CompareResult, Consistency, Error, KeyRange, KvError, Node, PutRequest, RangeRequest,
-    RequestOp, StartError, TxnRequest,
+use balsa::auth::{Access, AuthError};
+use balsa::config::{AuthSettings, AutoCompaction};
+use balsa::kv::{
+    Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
+use balsa::{Client, Consistency, Error, Node, StartError};
 use tempfile::TempDir;
 
 use super::until;
@@ -266,7 +268,7 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     let file = directory.path().join("backup.db");
     std::fs::write(&file, bytes).expect("write file");
 
-    let restored = builder("new").restore(&balsa::RestoreSource::File(file), 0);
+    let restored = builder("new").restore(&balsa::backup::RestoreSource::File(file), 0);
     assert_eq!(restored.expect("restore backup").keys, 1);
     // Only the first start finds the restore marker.
     for _ in 0..2 {
@@ -274,4 +276,19 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
         assert_eq!(node.client().get("colour").await, expected);
         node.stop().await;
     }
+}
+
+#[tokio::test]
+async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
+    let directory = TempDir::new().expect("create temp dir");
+    std::fs::create_dir(directory.path().join("member")).expect("create etcd's directory");
+    let builder = || Node::builder().data_dir(directory.path());
+
+    let error = builder().start().await.err().expect("etcd's data prevents a start").to_string();
+    assert!(error.contains("`NodeBuilder::restore`"), "{error}");
+    assert!(error.ends_with("with `Builder::data_dir`"), "{error}");
+
+    let source = balsa::backup::RestoreSource::File(directory.path().to_owned());
+    let error = builder().restore(&source, 0).expect_err("a directory is not a backup").to_string();
+    assert!(error.ends_with("use `RestoreSource::EtcdDataDir`"), "{error}");
 }

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use balsa::{
-    Alarm, AlarmKind, Client, Consistency, DiskReserve, DiskSpaceSource, Error, Node, NodeBuilder,
-};
+use balsa::cluster::{Alarm, AlarmKind};
+use balsa::config::{DiskReserve, DiskSpaceSource};
+use balsa::{Client, Consistency, Error, Node, NodeBuilder};
 use kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
 use raft_core::NodeId;
 use raft_storage::files::DiskSpace;

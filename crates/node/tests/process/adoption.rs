@@ -96,7 +96,7 @@ async fn a_restore_with_default_settings_is_adopted() {
     assert_rejected(&mut cluster, 0, "each may have writes that the other lacks");
     succeed(&directory, "mkdir new1; mv n1/member new1");
     use_dirs(&mut cluster, &balsa(), "new");
-    assert_rejected(&mut cluster, 0, "If etcd had a --wal-dir");
+    assert_rejected(&mut cluster, 0, "name it with --wal-dir");
     cluster.process(0).spec_mut().args.extend(["--wal-dir".into(), directory.join("wal").into()]);
     cluster.start_all().await;
     assert_eq!(get(&cluster, 0, "a"), "saved");

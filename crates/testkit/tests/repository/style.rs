@@ -57,6 +57,23 @@ const BANS: &[Ban] = &[
         why: "the Raft crates know nothing of the key-value store or of command-line flags",
     },
     Ban {
+        directories: &[
+            "crates/etcd-api/src/",
+            "crates/kv-service/src/",
+            "crates/kv-statemachine/src/",
+            "crates/node/src/",
+        ],
+        but: &["crates/node/src/bin/"],
+        words: &["--"],
+        why: "a program that embeds a node does not have the flags of the binary",
+    },
+    Ban {
+        directories: &["crates/kv-service/src/", "crates/kv-statemachine/src/"],
+        but: &[],
+        words: &["etcdserver:"],
+        why: "etcd's prefix belongs only on the wire",
+    },
+    Ban {
         directories: &["crates/", "proto/"],
         but: &["crates/testkit/tests/repository/"],
         words: &["dbg!(", "todo!(", "unimplemented!(", "unsafe {"],

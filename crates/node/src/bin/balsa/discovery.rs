@@ -7,13 +7,14 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use balsa::StartError;
 use balsa::api::DiscoveryError;
-use balsa::{Node, StartError, Tls, TlsError};
+use balsa::config::{Tls, TlsError};
 use raft_net::PeerAddress;
 use raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
-use crate::flags::{ClusterState, Discovery, InitialMember, Settings};
+use crate::flags::{ClusterState, Discovery, InitialMember, Settings, node_builder};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +94,7 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
 /// Whether the data directory is empty. A node that may not start with an empty one fails here,
 /// before it takes a slot among the initial members or waits for them.
 fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
-    let mut builder = Node::builder().data_dir(&settings.data_dir);
+    let mut builder = node_builder().data_dir(&settings.data_dir);
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);
     }

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use balsa::{Client, Consistency, MemberStatus, cluster_id, member_id};
+use balsa::cluster::{MemberStatus, cluster_id, member_id};
+use balsa::{Client, Consistency};
 
 use crate::flags::Settings;
 

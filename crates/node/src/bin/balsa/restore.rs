@@ -3,10 +3,12 @@
 
 use std::path::PathBuf;
 
-use balsa::{Node, RestoreSource, Restored};
+use balsa::backup::{RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
-use crate::flags::{FlagError, InitialMember, Values, initial_members, parse_args, revision_bump};
+use crate::flags::{
+    FlagError, InitialMember, Values, initial_members, node_builder, parse_args, revision_bump,
+};
 
 /// Flags shared with a node have the same defaults.
 pub const FLAGS: &[Flag] = &[
@@ -97,10 +99,10 @@ impl RestoreSettings {
     }
 
     /// Restores, and prints the result.
-    pub fn run(self) -> Result<(), balsa::RestoreError> {
+    pub fn run(self) -> Result<(), balsa::backup::RestoreError> {
         let members = self.initial_members.len();
         let mut node =
-            Node::builder().name(&self.name).data_dir(&self.data_dir).cluster_token(self.token);
+            node_builder().name(&self.name).data_dir(&self.data_dir).cluster_token(self.token);
         for InitialMember { name, peer_urls } in self.initial_members {
             node = node.initial_member(name, peer_urls);
         }

@@ -10,16 +10,15 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
+use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
 use balsa::replica::{Ending, directory};
-use balsa::{
-    Client, ClientLimits, Encryption, Error, ListenAddress, Node, StartError, Tls, TlsError,
-};
+use balsa::{Client, Error, Node, StartError};
 use raft_core::StopReason;
 use raft_driver::Fatal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::{ClusterState, Settings, Sockets};
+use crate::flags::{ClusterState, Settings, Sockets, node_builder};
 use crate::{discovery, help, ignored};
 
 /// The log message when the node serves reads and writes.
@@ -50,7 +49,7 @@ enum RunError {
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
     #[error(transparent)]
-    Adoption(#[from] balsa::RestoreError),
+    Adoption(#[from] balsa::backup::RestoreError),
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
     #[error(transparent)]
@@ -175,8 +174,8 @@ fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
 }
 
 /// Converts the data that etcd has left for this member, if there is any.
-fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::RestoreError> {
-    let mut builder = Node::builder()
+fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::backup::RestoreError> {
+    let mut builder = node_builder()
         .data_dir(&settings.data_dir)
         .memory_limit(settings.memory_limit)
         .disk_reserve(settings.disk_reserve);
@@ -246,7 +245,7 @@ async fn start(
     metrics: Arc<Metrics>,
     cancel: CancellationToken,
 ) -> Result<Node, StartError> {
-    let mut builder = Node::builder()
+    let mut builder = node_builder()
         .name(&settings.name)
         .data_dir(&settings.data_dir)
         .cluster_token(&settings.token)

@@ -8,7 +8,7 @@ mod migration;
 use std::path::Path;
 use std::process::Command;
 
-use balsa::{Tls, TlsConfig};
+use balsa::config::{Tls, TlsConfig};
 use raft_net::socket::Socket;
 use raft_net::tls::ClientStream;
 use rcgen::{IsCa, date_time_ymd};

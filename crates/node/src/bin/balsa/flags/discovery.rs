@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use balsa::TlsConfig;
 use balsa::api::DiscoveryService;
+use balsa::config::TlsConfig;
 use raft_net::PeerAddress;
 use raft_net::srv::Domain;
 

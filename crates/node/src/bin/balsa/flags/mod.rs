@@ -11,6 +11,7 @@ mod dev;
 mod discovery;
 mod file;
 mod join;
+mod names;
 mod settings;
 pub mod table;
 mod tls;
@@ -22,6 +23,7 @@ use std::path::Path;
 pub use args::{FlagError, parse_args};
 pub use dev::DevSettings;
 pub use discovery::Discovery;
+pub use names::node_builder;
 pub use settings::{
     ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members, revision_bump,
 };

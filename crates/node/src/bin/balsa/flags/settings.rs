@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use balsa::api::{Collector, ConsoleMode, Jwt, Thresholds};
-use balsa::replica::directory;
-use balsa::{
+use balsa::cluster::FORMAT_VERSION;
+use balsa::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
-    FORMAT_VERSION, ListenAddress, MemoryLimit,
+    ListenAddress, MemoryLimit,
 };
+use balsa::replica::directory;
 use raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::args::FlagError;

@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
+use balsa::config::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
 use raft_storage::files::OsFiles;
 use rcgen::{CertificateParams, DnType, KeyPair};
 

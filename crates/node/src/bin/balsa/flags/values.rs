@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use balsa::ListenAddress;
+use balsa::config::ListenAddress;
 use raft_net::socket::host_of_unix_socket;
 
 use super::args::FlagError;

@@ -1,0 +1,36 @@
+//! Makes the library's errors and log messages name this binary's flags.
+
+use balsa::config::SettingNames;
+use balsa::{Node, NodeBuilder, replica};
+
+/// The builder from which every command of the binary starts.
+pub fn node_builder() -> NodeBuilder {
+    Node::builder().setting_names(&FLAGS)
+}
+
+const FLAGS: SettingNames = SettingNames {
+    replica: replica::SettingNames {
+        name: "--name",
+        initial_members: "--initial-cluster",
+        advertise_peer: "--initial-advertise-peer-urls",
+        join: "--join",
+        relocate: "--relocate",
+        join_existing: "--initial-cluster-state existing",
+        force_new_cluster: "--force-new-cluster",
+        peer_tls: "--peer-cert-file and --peer-key-file",
+        catch_up_log_bytes: "--catch-up-log-bytes",
+        add_member: |member| {
+            format!("kvctl member add {} --peer-urls={}", member.name, member.peer_urls.join(","))
+        },
+    },
+    data_dir: "--data-dir",
+    unchecked_file: "--skip-hash-check",
+    from_etcd_data_dir: "--from-data-dir",
+    etcd_wal_dir: "--wal-dir",
+    convert_etcd_data: |directory| {
+        format!(
+            "`balsa restore --from-data-dir {directory} --data-dir NEW --name NAME \
+             --initial-cluster MEMBERS`"
+        )
+    },
+};
