@@ -18,3 +18,8 @@ pub mod replaced_file;
 pub use counters::{Counters, CountersReader};
 pub use file_log::FileLog;
 pub use replaced_file::ReplacedFile;
+
+/// Compiles the Rust blocks of the repository's README as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+struct Readme;

@@ -73,10 +73,11 @@ mod status;
 mod version;
 
 use std::io;
+use std::net::{TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::Client;
+use kv_service::{Client, ClientLimits};
 use raft_net::listener::ConnectionLimit;
 use raft_net::socket::ListenAddress;
 use raft_replica::OwnedRuntime;
@@ -111,6 +112,7 @@ const METRICS_CONNECTIONS: usize = 64;
 ///
 /// Dropping the server stops it immediately, while [`Server::shutdown`] first waits for open
 /// requests. The node keeps running in both cases.
+#[must_use = "dropping the server stops it"]
 pub struct Server {
     runtime: OwnedRuntime,
     tasks: TaskTracker,
@@ -135,6 +137,20 @@ pub enum ServeError {
 }
 
 impl Server {
+    /// Starts serving at one TCP address, without TLS. The size limits of requests are those of the
+    /// node, and all other [`Options`] have their defaults.
+    ///
+    /// # Errors
+    ///
+    /// See [`ServeError`].
+    pub fn bind(address: impl ToSocketAddrs, client: Client) -> Result<Server, ServeError> {
+        let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
+        let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
+        let &ClientLimits { request_bytes, txn_ops, .. } = client.limits();
+        let options = Options { request_bytes, txn_ops, ..Options::default() };
+        Server::start(listeners, client, Arc::new(Metrics::new(false)), &options)
+    }
+
     /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
     /// so that they also record the node's events.
     ///

@@ -29,6 +29,24 @@ impl Node {
         self.0.client()
     }
 
+    /// Serves etcd's gRPC and HTTP API and the web console at `address`, without TLS, until the
+    /// returned server is shut down or dropped.
+    ///
+    /// Clients that discover endpoints from the member list also need
+    /// [`NodeBuilder::client_urls`](crate::NodeBuilder::client_urls). For TLS, other options or
+    /// Raft's metrics at `/metrics`, use [`Server::start`](etcd_api::Server::start).
+    ///
+    /// # Errors
+    ///
+    /// If the address cannot be bound, or the server's threads cannot be started.
+    #[cfg(feature = "server")]
+    pub fn serve(
+        &self,
+        address: impl std::net::ToSocketAddrs,
+    ) -> Result<etcd_api::Server, etcd_api::ServeError> {
+        etcd_api::Server::bind(address, self.client())
+    }
+
     /// The traffic with each peer; empty without gRPC.
     pub fn peer_counts(&self) -> Vec<(raft_core::NodeId, PeerCounts)> {
         self.client().peer_counts().into_iter().collect()

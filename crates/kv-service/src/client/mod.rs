@@ -258,6 +258,11 @@ impl Client {
     pub fn memory_limit(&self) -> MemoryLimit {
         self.inner.memory_limit
     }
+
+    /// The timeout and the size limits of requests.
+    pub fn limits(&self) -> &ClientLimits {
+        &self.inner.limits
+    }
 }
 
 /// The settings that the client itself needs.

@@ -2,8 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use balsa::Node;
 use balsa::api::Options;
+use balsa::config::ClientLimits;
 use proto::etcdserverpb as wire;
+use proto::etcdserverpb::kv_client::KvClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::Code;
@@ -216,4 +219,27 @@ async fn a_client_that_only_sends_pings_is_disconnected() {
     let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
     closed.expect("connection closes in time").expect("connection closes cleanly");
     assert!(received.ends_with(b"\x00\x00\x00\x0btoo_many_pings"), "{received:?}");
+}
+
+#[tokio::test]
+async fn an_embedded_node_serves_the_api_with_its_own_limits() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let limits = ClientLimits { request_bytes: 4 << 20, ..ClientLimits::default() };
+    let builder = Node::builder().data_dir(directory.path()).client_limits(limits);
+    let node = builder.start().await.expect("start node");
+    let server = node.serve("127.0.0.1:0").expect("start server");
+
+    let url = format!("http://{}", server.addresses()[0]);
+    let mut kv = KvClient::connect(url).await.expect("connect to node");
+    let value = bytes::Bytes::from(vec![7; 3 << 20]);
+    let request = proto::etcdserverpb::PutRequest {
+        key: "k".into(),
+        value: value.clone(),
+        ..Default::default()
+    };
+    kv.put(request).await.expect("a put above the default limit succeeds");
+    let found = node.client().get("k").await.expect("get");
+    assert!(found.is_some_and(|found| found.value == value), "the node has the value");
+    server.shutdown().await;
+    node.stop().await;
 }
