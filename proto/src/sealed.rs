@@ -64,6 +64,7 @@ pub struct StreamChecksum {
 
 /// A message that is corrupt, or that does not follow the previous message of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ChecksumError {
     /// It is shorter than a checksum.
     TooShort {

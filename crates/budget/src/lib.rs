@@ -62,6 +62,7 @@ pub struct Pool(Arc<Mutex<Ledger>>);
 
 /// How much of a [`Pool`] is in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Usage {
     /// The common part plus the reserve.
     pub capacity: u64,

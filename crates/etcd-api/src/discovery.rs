@@ -47,6 +47,7 @@ pub struct DiscoveryService {
 
 /// Why bootstrapping through a discovery service failed. The messages start like etcd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DiscoveryError {
     /// The size key is missing.
     #[error("discovery: size key not found: put the number of initial members at {0}")]

@@ -124,6 +124,7 @@ pub struct Server {
 
 /// Why a server failed to start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServeError {
     /// The runtime's threads could not be spawned.
     #[error("cannot start the API threads: {0}; raise the thread limit")]

@@ -1,6 +1,9 @@
 //! Converts errors to gRPC statuses. Codes and messages match etcd's: clients match on the message,
 //! and retry depending on the code.
 
+// The error enums are non-exhaustive. The lint reports a variant that has no code here.
+#![warn(clippy::wildcard_enum_match_arm)]
+
 use kv_service::Error;
 use kv_statemachine::KvError;
 use kv_statemachine::auth::AuthError;
@@ -16,10 +19,7 @@ pub fn of_error(error: Error) -> Status {
 /// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
 pub fn of_lock_error(error: Error) -> Status {
-    match error {
-        Error::Stopped => of_error(error),
-        _ => Status::unknown(message(&error)),
-    }
+    if error == Error::Stopped { of_error(error) } else { Status::unknown(message(&error)) }
 }
 
 /// The status for an invalid request.
@@ -127,6 +127,7 @@ pub fn code(error: &Error) -> Code {
         | Error::ChangeUnknown
         | Error::Stopped => Code::Unavailable,
         Error::Storage(_) => Code::Internal,
+        _ => Code::Unknown,
     }
 }
 
@@ -142,6 +143,7 @@ fn change_code(rejection: ChangeRejection) -> Code {
         ChangeRejection::Unhealthy => Code::Unavailable,
         // etcd has no code for them.
         ChangeRejection::NotEnoughStarted | ChangeRejection::LastVoter => Code::Unknown,
+        _ => Code::Unknown,
     }
 }
 
@@ -168,6 +170,7 @@ fn kv_code(error: KvError) -> Code {
         KvError::NoSpace | KvError::TooManyWatchers => Code::ResourceExhausted,
         KvError::Corrupt => Code::DataLoss,
         KvError::Auth(error) => auth_code(error),
+        _ => Code::Unknown,
     }
 }
 
@@ -192,6 +195,7 @@ fn auth_code(error: AuthError) -> Code {
         | AuthError::PermissionNotGranted => Code::FailedPrecondition,
         // etcd has no code for them.
         AuthError::NoPassword | AuthError::PasswordTooLong => Code::Unknown,
+        _ => Code::Unknown,
     }
 }
 

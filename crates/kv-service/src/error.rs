@@ -10,6 +10,7 @@ use raft_storage::StorageError;
 /// Why a request failed. Where etcd has a message for the error, this is that message without the
 /// prefix `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The request is invalid, now and on every node.
     #[error(transparent)]
@@ -123,9 +124,9 @@ impl From<ReadError> for Error {
     fn from(error: ReadError) -> Error {
         match error {
             ReadError::Request(error) => Error::Request(error),
-            ReadError::NotReadOnly | ReadError::Storage(_) => Error::Storage(error.to_string()),
             // A read is cancelled only if its caller is gone or the node is stopping.
             ReadError::Cancelled => Error::Stopped,
+            error => Error::Storage(error.to_string()),
         }
     }
 }
@@ -153,6 +154,7 @@ impl From<CallError> for Error {
 }
 
 /// etcd's message for a rejected membership change. Clients match on it.
+#[warn(clippy::wildcard_enum_match_arm)]
 fn etcd_message(rejection: ChangeRejection) -> &'static str {
     match rejection {
         ChangeRejection::BadUrls => "given member URLs are invalid",
@@ -169,5 +171,6 @@ fn etcd_message(rejection: ChangeRejection) -> &'static str {
         }
         ChangeRejection::LastVoter => "the only member with a vote cannot be removed",
         ChangeRejection::Unhealthy => "unhealthy cluster",
+        _ => "the membership change was rejected",
     }
 }

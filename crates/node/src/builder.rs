@@ -43,6 +43,7 @@ pub struct NodeBuilder {
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// A setting, the data directory, the peer port or the cluster prevents startup.
     #[error(transparent)]

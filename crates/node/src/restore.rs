@@ -23,6 +23,7 @@ pub(crate) const ETCD_WAL: &str = "member/wal";
 
 /// What to restore from.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RestoreSource {
     /// A Balsa backup or an etcd snapshot.
     File(PathBuf),
@@ -39,6 +40,7 @@ pub enum RestoreSource {
 
 /// What a restored data directory contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Restored {
     /// The id of the new cluster. It depends on the members and on the data, so members that were
     /// restored from different data reject each other.
@@ -59,6 +61,7 @@ pub struct Restored {
 
 /// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// The source cannot be used.
     #[error("{}: {why}", path.display())]

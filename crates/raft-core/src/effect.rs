@@ -176,6 +176,7 @@ pub enum RoleName {
 
 /// Why a leader stepped down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum StepDownReason {
     /// No quorum responded within an election timeout (thesis, section 6.2).
     QuorumLost,
@@ -195,6 +196,7 @@ pub enum StepDownReason {
 
 /// Why an input was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum Ignored {
     /// It is addressed to another node, or names this node as the sender.
     Misdirected,

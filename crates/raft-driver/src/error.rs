@@ -9,6 +9,7 @@ use crate::config::InvalidLimit;
 /// disk's contents are unknown, so nothing more may be acknowledged. The process exits, and waiting
 /// clients are told that the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Fatal {
     /// The log cannot be written.
     #[error("the log cannot be written: {0}; repair the disk and restart the node")]
@@ -29,6 +30,7 @@ pub enum Fatal {
 
 /// Why a node cannot start from its stores.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum OpenError {
     /// A limit would make messages too large for other nodes.
     #[error(transparent)]

@@ -418,6 +418,7 @@ impl<R> Default for Outgoing<R> {
 
 /// An event for logs and metrics.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Notice {
     /// See [`raft_core::Effect::RoleChanged`].
     RoleChanged {

@@ -60,6 +60,7 @@ pub struct Welcome {
 /// Why a handshake is rejected, from this node's view: `expected` is this node's value, `found` the
 /// other side's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum HandshakeError {
     /// The protocol versions differ by more than one.
     #[error(

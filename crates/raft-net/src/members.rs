@@ -81,6 +81,7 @@ pub struct Changed {
 
 /// Why a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ChangeRejection {
     /// A peer URL is invalid, or there is none.
     #[error("the peer URLs are invalid")]

@@ -10,6 +10,7 @@ use raft_storage::StorageError;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// A setting is invalid.
     #[error("{0}")]

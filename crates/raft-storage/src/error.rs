@@ -10,6 +10,7 @@ use raft_core::{BrokenLog, Index};
 /// the node stops. A failed read, or a failed attempt to open a directory, leaves the disk
 /// unchanged.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StorageError {
     /// The operating system reported an error. Stop the node and check the disk.
     #[error("{operation} {file}: {source}")]

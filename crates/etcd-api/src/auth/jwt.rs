@@ -41,6 +41,7 @@ struct Claims {
 
 /// Why keys cannot be used for tokens.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum JwtError {
     /// The method is not supported.
     #[error("sign-method must be EdDSA, ES256, ES384, or RS, PS or HS with 256, 384 or 512")]

@@ -377,6 +377,7 @@ impl Metrics {
 }
 
 impl Observer for Metrics {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
         match notice {
             Notice::RoleChanged { role, leader, .. } => {
@@ -395,6 +396,7 @@ impl Observer for Metrics {
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
             Notice::Failed { .. } => self.disk_failures.increment(1),
+            _ => {}
         }
     }
 

@@ -75,6 +75,7 @@ const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
 /// How fresh the result of a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Consistency {
     /// It includes every write that was acknowledged, on any node, before the read began.
     #[default]
@@ -153,6 +154,7 @@ pub struct NodeStatus {
 
 /// What a node has done since it started, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeActivity {
     /// The commands that it has applied.
     pub applied: Activity,

@@ -35,6 +35,7 @@ use crate::types::request::CompactRequest;
 
 /// The retention policy for auto-compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum AutoCompaction {
     /// Keep this much history. Compaction runs once per period, or hourly if the period is longer
     /// than an hour.

@@ -60,6 +60,7 @@ const AUTH_REVISION: &str = "authRevision";
 
 /// Why a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum BackupError {
     /// The file is corrupt or is not a backup. Use another one.
     #[error("not a valid etcd or Balsa snapshot: {0}")]

@@ -92,6 +92,7 @@ impl fmt::Display for AuthChange {
 /// Why a caller or an [`AuthChange`] is rejected. The messages are etcd's, like those of
 /// [`KvError`](crate::KvError).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
+#[non_exhaustive]
 pub enum AuthError {
     /// The caller is anonymous, or a new user has no name.
     #[error("user name is empty")]

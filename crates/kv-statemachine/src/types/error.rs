@@ -8,6 +8,7 @@ use crate::types::auth::AuthError;
 /// messages, so they are etcd's, without the prefix `etcdserver: ` that the gRPC API adds. Each
 /// variant's description ends with its gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
+#[non_exhaustive]
 pub enum KvError {
     /// A key is empty. Invalid argument.
     #[error("key is not provided")]
@@ -86,6 +87,7 @@ pub enum KvError {
 
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The request is rejected.
     #[error(transparent)]

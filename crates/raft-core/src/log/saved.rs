@@ -62,6 +62,7 @@ impl Saved {
 
 /// Why a node cannot start from its saved state.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// A setting is invalid.
     Config(crate::config::InvalidConfig),

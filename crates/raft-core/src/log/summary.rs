@@ -53,6 +53,7 @@ pub struct LogSummary {
 
 /// Why entries do not continue a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum BrokenLog {
     /// An entry leaves a gap, or is not after the base.
     Gap {

@@ -85,6 +85,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
 
 /// Why bytes are not a valid frame. The connection that they came from must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DecodeError {
     /// The checksum is wrong.
     #[error("{0}")]

@@ -55,6 +55,7 @@ pub type ApplicationFuture = Pin<Box<dyn Future<Output = Result<Bytes, Applicati
 
 /// Why the application failed a call. The caller gets the text in a [`DialError::Unreachable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ApplicationError {
     /// The request is malformed.
     Invalid(String),

@@ -35,6 +35,7 @@ use crate::tls::ClientStream;
 
 /// Why a peer could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DialError {
     /// The connection was refused, so no process is listening there.
     #[error("connection refused")]

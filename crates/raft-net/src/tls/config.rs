@@ -67,6 +67,7 @@ pub struct CertFiles {
 
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum TlsVersion {
     /// TLS 1.2.
     V1_2,
@@ -76,6 +77,7 @@ pub enum TlsVersion {
 
 /// Why TLS cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read, or has the wrong contents.
     #[error("{}: {why}", path.display())]

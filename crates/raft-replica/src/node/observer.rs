@@ -108,6 +108,7 @@ impl NodeObserver {
 }
 
 impl Observer for NodeObserver {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
         match notice {
             Notice::RoleChanged { role, term, leader } => {
@@ -153,6 +154,7 @@ impl Observer for NodeObserver {
             Notice::Failed { what, error } => {
                 tracing::warn!(what, %error, "operation failed, will retry");
             }
+            _ => {}
         }
         self.user_observer.notice(notice);
     }

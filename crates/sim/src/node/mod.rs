@@ -375,9 +375,7 @@ impl Process {
         match self.view().range(range) {
             Ok(found) => Outcome::Read(Ok(found)),
             Err(ReadError::Request(error)) => Outcome::Read(Err(error)),
-            Err(ReadError::NotReadOnly | ReadError::Storage(_) | ReadError::Cancelled) => {
-                Outcome::NotRead
-            }
+            Err(_) => Outcome::NotRead,
         }
     }
 

@@ -106,8 +106,9 @@ impl RestoreSettings {
         for InitialMember { name, peer_urls } in self.initial_members {
             node = node.initial_member(name, peer_urls);
         }
-        let Restored { cluster, member, revision, keys, leases, users, keys_of_missing_leases } =
-            node.restore(&self.source, self.revision_bump)?;
+        let Restored {
+            cluster, member, revision, keys, leases, users, keys_of_missing_leases, ..
+        } = node.restore(&self.source, self.revision_bump)?;
         if keys_of_missing_leases > 0 {
             eprintln!(
                 "balsa: keys whose lease is missing will never expire: {keys_of_missing_leases}"
