@@ -18,6 +18,11 @@ mod sealed_codec;
 #[cfg(feature = "grpc")]
 pub use sealed_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, broken, checksum_error};
 
+// The crates whose types appear in this crate's signatures.
+#[cfg(feature = "grpc")]
+pub use tonic;
+pub use {bytes, prost};
+
 /// Keys with their versions, and events.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod mvccpb {

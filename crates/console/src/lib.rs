@@ -15,6 +15,9 @@
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
+// The crates whose types appear in this crate's signatures.
+pub use {bytes, http};
+
 /// The path of the console. Its files are below it.
 pub const PATH: &str = "/console";
 

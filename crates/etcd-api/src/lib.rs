@@ -103,6 +103,9 @@ pub use raft_net::listener::Listener;
 pub use slow::Thresholds;
 pub use version::{API_VERSION, BALSA_VERSION};
 
+// The crates whose types appear in this crate's signatures.
+pub use {kv_service, raft_net};
+
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of connections to the metrics listeners.

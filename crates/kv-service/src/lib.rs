@@ -36,6 +36,9 @@ pub use memory::MemoryLimit;
 pub use service::{KvService, KvSettings};
 pub use space::Disk;
 
+// The crates whose types appear in this crate's signatures.
+pub use {budget, bytes, kv_statemachine, raft_core, raft_net, raft_replica, raft_storage};
+
 /// What a server needs beyond the ordinary calls of a [`Client`]: acting for a remote caller,
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {

@@ -91,6 +91,9 @@ pub use types::response::{
     RangeResponse, Reply, Response, ResponseOp, StateHash, TxnResponse,
 };
 
+// The crates whose types appear in this crate's signatures.
+pub use {budget, bytes, raft_core, raft_storage};
+
 pub mod auth {
     //! Users, roles and permissions, as in etcd.
     //!

@@ -85,3 +85,6 @@ pub use types::{
     HardState, Incarnation, Index, NodeId, Position, RequestId, Term, Ticket, Time, TransferId,
     WriteSeq,
 };
+
+// The crates whose types appear in this crate's signatures.
+pub use bytes;

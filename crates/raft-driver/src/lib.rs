@@ -55,3 +55,6 @@ pub use error::{Fatal, OpenError};
 pub use planted::Bug;
 pub use queues::Worker;
 pub use workers::{AnyWorker, Found, Workers};
+
+// The crates whose types appear in this crate's signatures.
+pub use {bytes, raft_core, raft_net, raft_storage};

@@ -42,3 +42,8 @@ pub use members::{
     JoinStatus, MemberChange, MemberService, MemberStatus, member_label,
 };
 pub use transport::{Peer, Transport, TransportEvent};
+
+// The crates whose types appear in this crate's signatures.
+pub use {bytes, raft_core, raft_storage};
+#[cfg(feature = "grpc")]
+pub use {rustls, tokio_util, tonic};

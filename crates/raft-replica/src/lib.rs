@@ -58,3 +58,6 @@ pub use replicated::{Replicated, ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, TransportFactory};
 pub use start::{Opened, StartReport, Started, random};
+
+// The crates whose types appear in this crate's signatures.
+pub use {bytes, raft_core, raft_driver, raft_net, raft_storage, tokio_util};
