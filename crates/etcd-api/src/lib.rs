@@ -5,15 +5,35 @@
 //! types, validates them as etcd does, and responds with etcd's headers, codes and messages, which
 //! clients depend on. Methods that are not implemented yet return `Unimplemented`.
 //!
-//! ```no_run
-//! # use std::sync::Arc;
-//! # use etcd_api::{Listeners, Metrics, Options, Server};
-//! # async fn run(client: kv_service::Client) -> Result<(), Box<dyn std::error::Error>> {
-//! let socket = std::net::TcpListener::bind("127.0.0.1:2379")?;
-//! let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
-//! let metrics = Arc::new(Metrics::new(false));
-//! let server = Server::start(listeners, client, metrics, &Options::default())?;
+//! [`Server::bind`] is the short form, for one address and the default options. Here it serves
+//! a running `node` from the crate `balsa-node`, and a gRPC client writes a key:
+//!
+//! ```
+//! use etcd_api::Server;
+//! use proto::etcdserverpb::PutRequest;
+//! use proto::etcdserverpb::kv_client::KvClient;
+//! # use kv_service::kv_statemachine::KvStateMachine;
+//! # use kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
+//! # use kv_service::{KvService, KvSettings};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! # let opened = raft_replica::Builder::new().data_dir(directory.path()).open().await?;
+//! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
+//! # let store = std::sync::Arc::new(store);
+//! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
+//! # let node = KvService::start(opened, machine, store, None, KvSettings::default()).await?;
+//! let server = Server::bind("127.0.0.1:0", node.client())?;
+//!
+//! let mut remote = KvClient::connect(format!("http://{}", server.addresses()[0])).await?;
+//! let put = PutRequest { key: "colour".into(), value: "green".into(), ..PutRequest::default() };
+//! remote.put(put).await?;
+//! assert!(node.client().get("colour").await?.is_some());
+//!
+//! drop(remote);
 //! server.shutdown().await;
+//! # node.stop().await;
 //! # Ok(())
 //! # }
 //! ```

@@ -4,6 +4,41 @@
 //! backups, within the process. The gRPC API is built on the same client. To embed a store, start
 //! with the crate `balsa-node`, which opens the disks and returns a `Client`.
 //!
+//! # Example
+//!
+//! These are the steps that `balsa-node` takes: open the log, open the state, start the service.
+//!
+//! ```
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use kv_service::kv_statemachine::{KvStateMachine, PutRequest};
+//! use kv_service::raft_replica::Builder;
+//! use kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
+//! use kv_service::{KvService, KvSettings};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let directory = tempfile::tempdir()?;
+//! let opened = Builder::new().data_dir(directory.path()).open().await?;
+//! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
+//! let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
+//! let service = KvService::start(opened, machine, store, None, KvSettings::default()).await?;
+//!
+//! // A key with a lease is deleted when the lease ends.
+//! let client = service.client();
+//! let lease = client.grant_lease(Duration::from_secs(60)).await?.id;
+//! client.put_with(PutRequest { lease, ..PutRequest::of("workers/a", "idle") }).await?;
+//! assert!(client.get("workers/a").await?.is_some());
+//! client.revoke_lease(lease).await?;
+//! assert!(client.get("workers/a").await?.is_none());
+//! service.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Modules
+//!
 //! | Module | Contents |
 //! |---|---|
 //! | `service`, `bump` | start and stop; bumping the revision of a forced new cluster |

@@ -34,6 +34,41 @@
 //! Requests and responses have etcd's fields and semantics, including the corner cases. Comments
 //! point out where the source is etcd's behaviour rather than its documentation.
 //!
+//! # Example
+//!
+//! This applies two puts as Raft would after committing them, and reads the key at both revisions.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+//! use kv_statemachine::raft_storage::RawStateMachine;
+//! use kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState};
+//! use kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest, codec};
+//!
+//! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
+//! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+//! let mut machine = KvStateMachine::open(store, bootstrap)?;
+//!
+//! let put = |index, value: &'static str| Entry {
+//!     term: Term(1),
+//!     index: Index(index),
+//!     kind: EntryKind::COMMAND,
+//!     format: codec::FORMAT,
+//!     payload: codec::encode(&Operation::Put(PutRequest::of("colour", value))),
+//!     request: None,
+//! };
+//! let mut replies = Vec::new();
+//! machine.apply(&[put(1, "green"), put(2, "blue")], &|_| true, &mut replies)?;
+//!
+//! let view = machine.reader().view();
+//! assert_eq!(view.revision(), 3);
+//! let latest = RangeRequest::of(KeyRange::single("colour"));
+//! assert_eq!(view.range(&latest)?.kvs[0].value, "blue");
+//! assert_eq!(view.range(&RangeRequest { revision: 2, ..latest })?.kvs[0].value, "green");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
 //! # Layers
 //!
 //! Each directory is a layer, and imports only from the layers below it.

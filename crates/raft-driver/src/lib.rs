@@ -18,6 +18,82 @@
 //!                   writes  responses  old entries, snapshots
 //! ```
 //!
+//! # Example
+//!
+//! A [`Driver`] owns all five workers of a node. This function runs three of them on one thread,
+//! with simulated time and stores in memory, and writes a command through a follower.
+//!
+//! ```
+//! use std::error::Error;
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use raft_driver::raft_core::{Config, Incarnation, Membership, NodeId, SnapshotMeta, Time};
+//! use raft_driver::raft_net::TransportEvent;
+//! use raft_driver::raft_storage::RawStateMachine;
+//! use raft_driver::raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
+//! use raft_driver::raft_storage::snapshots::FileSnapshots;
+//! use raft_driver::recovery::Stores;
+//! use raft_driver::request::{CallId, Done, RequestBody};
+//! use raft_driver::{Driver, DriverConfig, Worker};
+//!
+//! fn replicate<S: RawStateMachine>(
+//!     new_machine: impl Fn(SnapshotMeta) -> S,
+//!     command: &'static str,
+//! ) -> Result<S::Reply, Box<dyn Error>> {
+//!     let ids = [NodeId(1), NodeId(2), NodeId(3)];
+//!     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters(ids));
+//!     let (mut drivers, mut now) = (Vec::new(), Time(0));
+//!     for id in ids {
+//!         let stores = Stores {
+//!             log: Box::new(MemoryLog::open(&MemoryLogDisk::new(), bootstrap.clone())),
+//!             machine: new_machine(bootstrap.clone()),
+//!             snapshots: Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
+//!         };
+//!         // A real node draws a random incarnation at each start.
+//!         let config = DriverConfig::new(Config::new(id, Incarnation(id.0)));
+//!         drivers.push(Driver::open(&config, stores, now)?.0);
+//!     }
+//!
+//!     let mut request = Some(RequestBody::Write { format: 1, payload: command.into() });
+//!     loop {
+//!         now = now.after(Duration::from_millis(1));
+//! #       assert!(now < Time(60_000_000), "no progress within a simulated minute");
+//!         for (index, id) in ids.into_iter().enumerate() {
+//!             let driver = &mut drivers[index];
+//!             // A follower forwards the write to its leader.
+//!             if driver.status().leader.is_some_and(|leader| leader != id)
+//!                 && let Some(body) = request.take()
+//!             {
+//!                 driver.submit(CallId(1), now.after(Duration::from_secs(5)), body)?;
+//!             }
+//!             for worker in Worker::ALL {
+//!                 driver.run(worker, now)?;
+//!             }
+//!             let outgoing = driver.take_outgoing();
+//!             for (to, frame) in outgoing.frames {
+//!                 let incarnation = Incarnation(id.0);
+//!                 let event = TransportEvent::Frame { from: id, incarnation, frame };
+//!                 drivers[to.0 as usize - 1].deliver(event);
+//!             }
+//!             for response in outgoing.responses {
+//!                 if let Done::Written { reply, .. } = response.result? {
+//!                     return Ok(reply);
+//!                 }
+//!             }
+//!         }
+//!     }
+//! }
+//! # use raft_driver::raft_storage::memory::{MemoryDisk, MemoryState};
+//! # use testkit::journal::{Journal, SPACES};
+//! # let store = || Arc::new(MemoryState::open(&MemoryDisk::new(), &SPACES).expect("open store"));
+//! # let reply = replicate(|bootstrap| Journal::open(store(), bootstrap), "x = 1")?;
+//! # assert_eq!(reply.text, "x = 1");
+//! # Ok::<(), Box<dyn Error>>(())
+//! ```
+//!
+//! # Modules
+//!
 //! | Module | Contents |
 //! |---|---|
 //! | [`raft_worker`] | the core, and the requests that wait for it |

@@ -11,6 +11,66 @@
 //!
 //! A node has three connections to each peer, its [`Lane`]s, so that a heartbeat never waits behind
 //! an append, and an append never behind a snapshot.
+//!
+//! # Example: a custom transport
+//!
+//! A transport moves encoded frames and reports events. This one uses channels; one for QUIC or a
+//! message broker has the same shape.
+//!
+//! ```
+//! use std::collections::BTreeMap;
+//! use std::sync::mpsc::{Sender, channel};
+//!
+//! use raft_net::bytes::Bytes;
+//! use raft_net::raft_core::{Body, Incarnation, Message, NodeId, Term};
+//! use raft_net::{Frame, FrameBody, Peer, Transport, TransportEvent, codec};
+//!
+//! struct Channels {
+//!     peers: BTreeMap<NodeId, Sender<Bytes>>,
+//!     events: Sender<TransportEvent>,
+//! }
+//!
+//! impl Transport for Channels {
+//!     fn send(&self, to: NodeId, frame: Frame) {
+//!         // Sending never blocks or fails. The node learns of a loss from an event.
+//!         if self.peers.get(&to).is_none_or(|peer| peer.send(codec::encode(&frame)).is_err()) {
+//!             self.events.send(TransportEvent::PeerUnreachable(to)).ok();
+//!         }
+//!     }
+//!
+//!     // Without probes, followers notice a dead leader at their election timeout.
+//!     fn probe(&self, _peer: NodeId) {}
+//!
+//!     // The peers are fixed here. A real transport connects to their addresses.
+//!     fn set_peers(&self, _peers: Vec<Peer>) {}
+//! }
+//!
+//! let (from, to) = (NodeId(1), NodeId(2));
+//! let ((wire, received), (events, reported)) = (channel(), channel());
+//! let transport = Channels { peers: BTreeMap::from([(to, wire)]), events };
+//! let message = Message { from, to, term: Term(1), body: Body::VoteReply { granted: true } };
+//! let frame = Frame::new(FrameBody::Raft(message));
+//! transport.send(to, frame.clone());
+//!
+//! // The receiving transport decodes the frame, and passes this event to its node.
+//! let bytes = received.try_recv()?;
+//! let decoded = codec::decode(&bytes)?;
+//! assert_eq!(decoded, frame);
+//! let event = TransportEvent::Frame { from, incarnation: Incarnation(1), frame: decoded };
+//!
+//! // The checksum catches damaged frames.
+//! assert!(codec::decode(&bytes[..bytes.len() - 1]).is_err());
+//!
+//! drop(received);
+//! transport.send(to, frame);
+//! assert_eq!(reported.try_recv()?, TransportEvent::PeerUnreachable(to));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Features
+//!
+//! - `grpc` (default): the gRPC transport, with TLS. Without it, the crate needs no async runtime.
+//! - `srv`: finding members through DNS SRV records.
 
 mod address;
 mod backoff;

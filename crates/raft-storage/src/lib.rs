@@ -11,6 +11,50 @@
 //! Segments and snapshots access the file system through the [`files::Files`] trait, so that tests
 //! can substitute one that loses unsynced data in a crash.
 //!
+//! # Example
+//!
+//! This writes a vote and an entry to a log on disk, and recovers both as a restarted node would.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use raft_storage::files::OsFiles;
+//! use raft_storage::raft_core::{
+//!     Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term,
+//! };
+//! use raft_storage::segments::{SegmentLog, SegmentsConfig};
+//! use raft_storage::{LogStore, LogWrite};
+//!
+//! let directory = tempfile::tempdir()?;
+//! let files = Arc::new(OsFiles::new(directory.path())?);
+//! // The directory records its node and cluster, and rejects any other. Use a random seed.
+//! let (node, cluster, seed) = (NodeId(1), 7, 42);
+//! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([node]));
+//! let config = || SegmentsConfig::new(node, cluster, seed, bootstrap.clone());
+//!
+//! let hard_state = HardState { term: Term(1), vote: Some(node) };
+//! let entry = Entry {
+//!     term: Term(1),
+//!     index: Index(1),
+//!     kind: EntryKind::COMMAND,
+//!     format: 1,
+//!     payload: "x = 1".into(),
+//!     request: None,
+//! };
+//! let mut log = SegmentLog::open(files.clone(), config())?;
+//! // One fsync makes the whole group durable.
+//! log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(vec![entry.clone()])])?;
+//! drop(log);
+//!
+//! let log = SegmentLog::open(files, config())?;
+//! assert_eq!(log.recovered().hard_state, hard_state);
+//! assert_eq!(log.reader().read(Index(1), Index(1), u64::MAX)?, [entry]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! To use another storage engine, implement the trait and run its suite in
+//! `testing::conformance`, which injects crashes and checks what the store recovers.
+//!
 //! # Features
 //!
 //! - `rocksdb`: the `rocksdb` module. RocksDB takes minutes to compile.
