@@ -7,4 +7,5 @@ mod dependency_rules;
 mod documents;
 mod exceptions;
 mod known_failures;
+mod packages;
 mod style;
