@@ -278,6 +278,20 @@ fn crates_depend_only_on_allowed_packages() {
     }
 }
 
+/// A program that only replicates its own state must not pay for the store, whichever features it
+/// enables.
+#[test]
+fn the_replica_compiles_neither_the_store_nor_bcrypt() {
+    let store_packages = |package| {
+        let mut graph = graph_of(package, &["--all-features", "--edges", "build"]);
+        graph.retain(|name, _| name.starts_with("balsa-kv-") || name == "bcrypt");
+        graph.into_keys().collect::<Vec<_>>()
+    };
+    assert_eq!(store_packages("balsa-raft-replica"), Vec::<String>::new());
+    let of_the_store = ["balsa-kv-service", "balsa-kv-statemachine", "bcrypt"];
+    assert_eq!(store_packages("balsa-kv-service"), of_the_store);
+}
+
 #[test]
 fn every_package_has_a_rule() {
     for manifest in repository::files(&["crates", "examples", "proto"], "toml") {
