@@ -19,8 +19,20 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  # Before anything is published, so that a wrong version or a broken package stops the release.
+  check-crates:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - run: cargo install --locked cargo-semver-checks
+      - name: Run cargo semver-checks against the latest release
+        run: scripts/semver
+      - run: cargo publish --dry-run --workspace --locked
+
   build:
-    needs: test
+    needs: [test, check-crates]
     strategy:
       matrix:
         include:
