@@ -8,6 +8,8 @@
 //! [`args`] defines the command line, [`settings`] the effective settings. [`commands`] sends the
 //! requests over a [`connection`], and [`print`](mod@print) formats the responses.
 
+#![allow(unnameable_types, reason = "a binary has no public API")]
+
 mod args;
 mod commands;
 mod connection;

@@ -106,4 +106,4 @@ pub use transport::{Peer, Transport, TransportEvent};
 // The crates whose types appear in this crate's signatures.
 pub use {bytes, raft_core, raft_storage};
 #[cfg(feature = "grpc")]
-pub use {rustls, tokio_util, tonic};
+pub use {tokio_util, tonic};

@@ -271,7 +271,7 @@ impl Metrics {
     }
 
     /// The counters of the gRPC methods.
-    pub fn methods(&self) -> &Methods {
+    pub(crate) fn methods(&self) -> &Methods {
         &self.methods
     }
 
@@ -286,12 +286,12 @@ impl Metrics {
     }
 
     /// The client traffic counters.
-    pub fn client_bytes(&self) -> Arc<ClientBytes> {
+    pub(crate) fn client_bytes(&self) -> Arc<ClientBytes> {
         Arc::clone(&self.client_bytes)
     }
 
     /// The latency of writing a batch of entries to the log, including the fsync.
-    pub fn log_syncs(&self) -> &Durations {
+    pub(crate) fn log_syncs(&self) -> &Durations {
         &self.log_syncs
     }
 
