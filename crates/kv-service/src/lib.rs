@@ -27,7 +27,7 @@
 //!
 //! // A key with a lease is deleted when the lease ends.
 //! let client = service.client();
-//! let lease = client.grant_lease(Duration::from_secs(60)).await?.id;
+//! let lease = client.grant_lease(Duration::from_secs(60)).await?.lease;
 //! client.put_with(PutRequest { lease, ..PutRequest::of("workers/a", "idle") }).await?;
 //! assert!(client.get("workers/a").await?.is_some());
 //! client.revoke_lease(lease).await?;
