@@ -5,15 +5,35 @@
 //! types, validates them as etcd does, and responds with etcd's headers, codes and messages, which
 //! clients depend on. Methods that are not implemented yet return `Unimplemented`.
 //!
-//! ```no_run
-//! # use std::sync::Arc;
-//! # use etcd_api::{Listeners, Metrics, Options, Server};
-//! # async fn run(client: kv_service::Client) -> Result<(), Box<dyn std::error::Error>> {
-//! let socket = std::net::TcpListener::bind("127.0.0.1:2379")?;
-//! let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
-//! let metrics = Arc::new(Metrics::new(false));
-//! let server = Server::start(listeners, client, metrics, &Options::default())?;
+//! [`Server::bind`] is the short form, for one address and the default options. Here it serves
+//! a running `node` from the crate `balsa-node`, and a gRPC client writes a key:
+//!
+//! ```
+//! use etcd_api::Server;
+//! use proto::etcdserverpb::PutRequest;
+//! use proto::etcdserverpb::kv_client::KvClient;
+//! # use kv_service::kv_statemachine::KvStateMachine;
+//! # use kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
+//! # use kv_service::{KvService, KvSettings};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! # let opened = raft_replica::Builder::new().data_dir(directory.path()).open().await?;
+//! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
+//! # let store = std::sync::Arc::new(store);
+//! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
+//! # let node = KvService::start(opened, machine, store, None, KvSettings::default()).await?;
+//! let server = Server::bind("127.0.0.1:0", node.client())?;
+//!
+//! let mut remote = KvClient::connect(format!("http://{}", server.addresses()[0])).await?;
+//! let put = PutRequest { key: "colour".into(), value: "green".into(), ..PutRequest::default() };
+//! remote.put(put).await?;
+//! assert!(node.client().get("colour").await?.is_some());
+//!
+//! drop(remote);
 //! server.shutdown().await;
+//! # node.stop().await;
 //! # Ok(())
 //! # }
 //! ```
@@ -73,10 +93,11 @@ mod status;
 mod version;
 
 use std::io;
+use std::net::{TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::Client;
+use kv_service::{Client, ClientLimits};
 use raft_net::listener::ConnectionLimit;
 use raft_net::socket::ListenAddress;
 use raft_replica::OwnedRuntime;
@@ -102,6 +123,9 @@ pub use raft_net::listener::Listener;
 pub use slow::Thresholds;
 pub use version::{API_VERSION, BALSA_VERSION};
 
+// The crates whose types appear in this crate's signatures.
+pub use {kv_service, raft_net};
+
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of connections to the metrics listeners.
@@ -111,6 +135,7 @@ const METRICS_CONNECTIONS: usize = 64;
 ///
 /// Dropping the server stops it immediately, while [`Server::shutdown`] first waits for open
 /// requests. The node keeps running in both cases.
+#[must_use = "dropping the server stops it"]
 pub struct Server {
     runtime: OwnedRuntime,
     tasks: TaskTracker,
@@ -122,6 +147,7 @@ pub struct Server {
 
 /// Why a server failed to start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServeError {
     /// The runtime's threads could not be spawned.
     #[error("cannot start the API threads: {0}; raise the thread limit")]
@@ -135,6 +161,20 @@ pub enum ServeError {
 }
 
 impl Server {
+    /// Starts serving at one TCP address, without TLS. The size limits of requests are those of the
+    /// node, and all other [`Options`] have their defaults.
+    ///
+    /// # Errors
+    ///
+    /// See [`ServeError`].
+    pub fn bind(address: impl ToSocketAddrs, client: Client) -> Result<Server, ServeError> {
+        let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
+        let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
+        let &ClientLimits { request_bytes, txn_ops, .. } = client.limits();
+        let options = Options { request_bytes, txn_ops, ..Options::default() };
+        Server::start(listeners, client, Arc::new(Metrics::new(false)), &options)
+    }
+
     /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
     /// so that they also record the node's events.
     ///

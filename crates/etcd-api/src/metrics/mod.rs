@@ -271,7 +271,7 @@ impl Metrics {
     }
 
     /// The counters of the gRPC methods.
-    pub fn methods(&self) -> &Methods {
+    pub(crate) fn methods(&self) -> &Methods {
         &self.methods
     }
 
@@ -286,12 +286,12 @@ impl Metrics {
     }
 
     /// The client traffic counters.
-    pub fn client_bytes(&self) -> Arc<ClientBytes> {
+    pub(crate) fn client_bytes(&self) -> Arc<ClientBytes> {
         Arc::clone(&self.client_bytes)
     }
 
     /// The latency of writing a batch of entries to the log, including the fsync.
-    pub fn log_syncs(&self) -> &Durations {
+    pub(crate) fn log_syncs(&self) -> &Durations {
         &self.log_syncs
     }
 
@@ -377,6 +377,7 @@ impl Metrics {
 }
 
 impl Observer for Metrics {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
         match notice {
             Notice::RoleChanged { role, leader, .. } => {
@@ -395,6 +396,7 @@ impl Observer for Metrics {
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
             Notice::Failed { .. } => self.disk_failures.increment(1),
+            _ => {}
         }
     }
 

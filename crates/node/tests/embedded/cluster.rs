@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa::{ClientLimits, Consistency, Error, FORMAT_VERSION, Node, NodeBuilder, StartError};
+use balsa::cluster::FORMAT_VERSION;
+use balsa::config::ClientLimits;
+use balsa::{Consistency, Error, Node, NodeBuilder, StartError};
 use kv_statemachine::{KeyRange, RangeRequest};
 use raft_core::RoleName;
 use tempfile::TempDir;
@@ -162,9 +164,9 @@ async fn without_a_majority_only_serializable_reads_work() {
     let node = cluster.builder("n1").client_limits(limits).start().await.unwrap();
     let client = node.client();
     let error = client.put("a", "2").await.unwrap_err();
-    assert_eq!(error.to_string(), "etcdserver: request timed out");
+    assert_eq!(error.to_string(), "request timed out");
     let error = client.get("a").await.unwrap_err();
-    assert_eq!(error.to_string(), "etcdserver: request timed out");
+    assert_eq!(error.to_string(), "request timed out");
     let request = RangeRequest::of(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
     assert!(read.expect("serializable read without a leader").revision <= 2);
