@@ -2,16 +2,19 @@
 //!
 //! The cost of a small command is dominated by its entry: the bookkeeping in each worker, the
 //! record in the reply table, and waking its caller from another thread. So a write that finds
-//! others in flight joins a group. The group's task waits until the callers that are ready to run
-//! have had their turn, replicates all commands as one entry, and hands out the replies. It never
-//! waits for a timer or for earlier entries.
+//! others in flight joins a group. The group's task replicates all its commands as one entry, and
+//! hands out the replies.
+//!
+//! A group stays open until the previous one has its replies, and the callers that these woke have
+//! run. Otherwise callers that write in a loop would split into small groups that never merge
+//! again. If commits are slow, as between regions, groups are pipelined after [`MAX_GROUP_DELAY`].
 //!
 //! The group has its own task because no caller can be relied on: any of them may be dropped, or
 //! not polled for a long time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
@@ -24,12 +27,16 @@ use crate::replica::{CallError, Trace, lock, yield_now};
 
 /// A group takes no command that would make it larger than this.
 const GROUP_BYTES: usize = 64 * 1024;
+/// The longest time that a group waits for the previous one.
+const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 
 /// The writes of a node that have not finished.
 pub struct Writes<R> {
     session: Session,
     /// The groups that have not been sent, each with a task that will take one.
     groups: VecDeque<Group<R>>,
+    /// Held by a group's task until it has handed out the replies.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct Group<R> {
@@ -40,7 +47,7 @@ struct Group<R> {
 
 impl<R> Writes<R> {
     pub fn new(session: Session) -> Mutex<Writes<R>> {
-        Mutex::new(Writes { session, groups: VecDeque::new() })
+        Mutex::new(Writes { session, groups: VecDeque::new(), turn: Arc::default() })
     }
 }
 
@@ -143,9 +150,11 @@ impl<S: StateMachine> Inner<S> {
                 group.callers.push(caller);
                 return Some(reply);
             }
-        } else if writes.session.is_idle() {
+        } else if writes.session.is_idle() && writes.turn.try_lock().is_ok() {
             return None;
         }
+        // If there is a full group, the new task sends that one at once.
+        let turn = writes.groups.is_empty().then(|| Arc::clone(&writes.turn));
         writes.groups.push_back(Group { commands: command.clone(), callers: vec![caller] });
         drop(writes);
         // Callers are woken fastest from their own runtime. But one with a single thread runs only
@@ -153,7 +162,7 @@ impl<S: StateMachine> Inner<S> {
         let runtime = Handle::try_current().ok();
         let runtime = runtime.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
         let task = GroupTask(Some(Arc::clone(self)));
-        runtime.as_ref().unwrap_or(&self.running.handle.runtime).spawn(task.run());
+        runtime.as_ref().unwrap_or(&self.running.handle.runtime).spawn(task.run(turn));
         Some(reply)
     }
 }
@@ -174,7 +183,15 @@ impl<R> Drop for Unfinished<'_, R> {
 struct GroupTask<S: StateMachine>(Option<Arc<Inner<S>>>);
 
 impl<S: StateMachine> GroupTask<S> {
-    async fn run(mut self) {
+    async fn run(mut self, turn: Option<Arc<tokio::sync::Mutex<()>>>) {
+        let _turn = match (turn, &self.0) {
+            (Some(turn), Some(node)) => tokio::select! {
+                biased;
+                turn = turn.lock_owned() => Some(turn),
+                () = async { node.running.handle.sleep(MAX_GROUP_DELAY).await } => None,
+            },
+            _ => None,
+        };
         yield_now().await;
         let node = self.0.take().expect("a task runs once");
         let group = lock(&node.writes).groups.pop_front();
