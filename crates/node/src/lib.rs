@@ -65,13 +65,12 @@ pub use etcd_api as api;
 pub use kv_service as service;
 pub use raft_replica as replica;
 
-/// Users, roles and permissions. [`Client`](crate::Client) manages them.
+/// Users, roles and permissions. [`Client`] manages them.
 pub mod auth {
     pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 }
 
-/// Taking a backup with [`Client::backup`](crate::Client::backup), and restoring one with
-/// [`NodeBuilder::restore`](crate::NodeBuilder::restore).
+/// Taking a backup with [`Client::backup`], and restoring one with [`NodeBuilder::restore`].
 pub mod backup {
     pub use kv_service::Backup;
 
@@ -92,7 +91,7 @@ pub mod cluster {
     pub use raft_replica::membership::{InitialMember, cluster_id, member_id};
 }
 
-/// The arguments of [`NodeBuilder`](crate::NodeBuilder)'s methods.
+/// The arguments of [`NodeBuilder`]'s methods.
 pub mod config {
     pub use kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
     pub use kv_statemachine::background::AutoCompaction;
