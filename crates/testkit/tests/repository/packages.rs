@@ -6,9 +6,6 @@ use testkit::repository;
 
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
-/// Libraries whose front page has an example that is compiled, but not run.
-const COMPILED_ONLY: &[&str] = &["crates/raft-replica"];
-
 /// Reads a file, given its path relative to a directory.
 type Files<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -23,8 +20,7 @@ fn published_crates_are_complete() {
         published += 1;
         let files =
             |name: &str| fs::read_to_string(repository::root().join(directory).join(name)).ok();
-        let mut missing = missing(&files, &|name| Some(repository::read(name).text));
-        missing.retain(|what| !(what == EXAMPLE && COMPILED_ONLY.contains(&directory)));
+        let missing = missing(&files, &|name| Some(repository::read(name).text));
         assert!(missing.is_empty(), "{directory} needs:\n  {}", missing.join("\n  "));
     }
     assert!(published > 10, "only {published} published crates were found");
