@@ -16,6 +16,12 @@ use raft_replica::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMa
 use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 use rusqlite::{Connection, MAIN_DB, OpenFlags};
 
+/// Words with which a write could differ between nodes, stop them, end the batch's transaction or
+/// change the library's rows. This catches accidents; it does not make untrusted SQL safe.
+const BANNED: &str = "random randomblob date time datetime julianday unixepoch strftime timediff
+    current_date current_time current_timestamp changes total_changes last_insert_rowid temp
+    temporary autoincrement returning rollback raft_rows";
+
 struct Database {
     directory: PathBuf,
     connection: Mutex<Connection>,
@@ -122,9 +128,9 @@ async fn respond(node: ReplicatedNode<Database>, line: String) -> Result<String,
     let keyed = line.strip_prefix("key ").and_then(|rest| rest.split_once(' '));
     let sql = keyed.map_or(line.clone(), |(_, sql)| sql.to_owned());
     let lower = sql.to_lowercase();
-    // These would end the batch's transaction, change the library's rows, or differ between nodes.
-    let mut banned = ["rollback", "raft_rows", "random", "'now'", "current_"].into_iter();
-    match (lower.split(' ').next().unwrap_or_default(), banned.find(|word| lower.contains(word))) {
+    let mut words = lower.split(|it: char| !it.is_alphanumeric() && it != '_');
+    let first = words.next().unwrap_or_default();
+    match (first, words.find(|word| BANNED.split_whitespace().any(|banned| banned == *word))) {
         ("select", _) => {
             let reader = node.read(Database::begin_read).await??;
             let first_value = move || reader.query_row(&sql, [], |row| row.get(0));

@@ -23,6 +23,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct Applier<S> {
     state: S,
     ledger: Ledger,
+    /// The applied index at the last flush.
+    flushed: Index,
     install_unfinished: bool,
 }
 
@@ -45,7 +47,8 @@ impl<S: StateMachine> Applier<S> {
         // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
         // and recovery then checks whether the log still has to be reset.
         let install_unfinished = newest_snapshot == Some(ledger.applied.position);
-        let mut applier = Applier { state, ledger, install_unfinished };
+        let mut applier =
+            Applier { state, flushed: ledger.applied.position.index, ledger, install_unfinished };
         applier.store_all_rows()?;
         Ok(applier)
     }
@@ -62,7 +65,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// The size of the reply table, as it counts toward its limit.
     pub fn table_bytes(&self) -> u64 {
-        self.ledger.bytes
+        self.ledger.bytes()
     }
 
     /// Makes the machine's rows equal to the ledger, and verifies them. A machine that kept its data
@@ -91,8 +94,8 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 
     fn durable(&self) -> Result<Index, StorageError> {
-        // Whatever the machine loses, the newest snapshot and the log after it restore.
-        Ok(self.applied_index())
+        // If the machine still loses something, the newest snapshot and the log after it restore it.
+        Ok(self.flushed)
     }
 
     fn apply(
@@ -114,7 +117,9 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
-        self.state.flush().map_err(failed("flush"))
+        self.state.flush().map_err(failed("flush"))?;
+        self.flushed = self.applied_index();
+        Ok(())
     }
 
     fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {

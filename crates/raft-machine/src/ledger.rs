@@ -4,11 +4,12 @@
 //! in one of two ways, both decided by log entries alone:
 //!
 //! - Its session reports that the write has finished. This keeps the table small.
-//! - The table exceeds its size limit, and the record is the oldest. This removes idempotency keys
-//!   and the last writes of processes that have exited.
+//! - Its part of the table exceeds the size limit, and the record is the oldest there. This removes
+//!   idempotency keys and the last writes of processes that have exited. Keys and sessions are
+//!   separate parts, so that a burst of large replies does not evict keys.
 //!
-//! After an eviction, a write that is not in the table may still have been applied. So the ledger
-//! remembers the index of the last evicted record, and rejects every write that was first sent
+//! After an eviction, a write that is not in the table may still have been applied. So each part
+//! remembers the index of its last evicted record, and rejects every write that was first sent
 //! before that index.
 //!
 //! As rows, key 0 holds the [`Summary`], and every other key the record with that index.
@@ -45,16 +46,26 @@ pub enum Outcome<R> {
 
 pub(crate) struct Ledger {
     pub applied: SnapshotMeta,
-    /// The index of the last record that was evicted.
-    evicted_through: u64,
-    records: BTreeMap<u64, Record>,
-    /// The size of the records, as it counts toward the limit.
-    pub bytes: u64,
+    /// Indexed by [`part_of`].
+    parts: [Part; 2],
     by_key: BTreeMap<Vec<u8>, u64>,
     /// The sessions that have a record.
     sessions: BTreeMap<u64, SessionRecords>,
     /// The rows that have changed since the last batch; `None` if the machine stores no rows.
     changes: Option<BTreeMap<u64, Option<Vec<u8>>>>,
+}
+
+#[derive(Default)]
+struct Part {
+    records: BTreeMap<u64, Record>,
+    /// The size of the records, as it counts toward the limit.
+    bytes: u64,
+    /// The index of the last record that was evicted.
+    evicted_through: u64,
+}
+
+fn part_of(id: &WriteId) -> usize {
+    usize::from(matches!(id, WriteId::Key(_)))
 }
 
 struct Record {
@@ -77,7 +88,7 @@ struct Summary {
     index: u64,
     membership_format: u8,
     membership: Vec<u8>,
-    evicted_through: u64,
+    evicted_through: [u64; 2],
     /// Detects a machine that has lost or kept too many rows.
     records: usize,
 }
@@ -86,9 +97,7 @@ impl Ledger {
     pub fn new(applied: SnapshotMeta) -> Ledger {
         Ledger {
             applied,
-            evicted_through: 0,
-            records: BTreeMap::new(),
-            bytes: 0,
+            parts: Default::default(),
             by_key: BTreeMap::new(),
             sessions: BTreeMap::new(),
             changes: None,
@@ -110,7 +119,9 @@ impl Ledger {
             position: Position::new(summary.term, summary.index),
             membership: Membership::decode(summary.membership_format, &summary.membership)?,
         });
-        ledger.evicted_through = summary.evicted_through;
+        ledger.parts = summary
+            .evicted_through
+            .map(|evicted_through| Part { evicted_through, ..Part::default() });
         for (index, row) in rows {
             let (id, _replies) = postcard::take_from_bytes(&row)?;
             ledger.insert(index, Record { id, row: row.into() });
@@ -120,8 +131,17 @@ impl Ledger {
 
     /// All rows, in the order of their keys.
     pub fn rows(&self) -> Vec<(u64, Bytes)> {
-        let records = self.records.iter().map(|(index, record)| (*index, record.row.clone()));
-        [(SUMMARY_KEY, self.summary().into())].into_iter().chain(records).collect()
+        let records = self.parts.iter().flat_map(|part| &part.records);
+        let mut rows: Vec<_> =
+            records.map(|(index, record)| (*index, record.row.clone())).collect();
+        rows.push((SUMMARY_KEY, self.summary().into()));
+        rows.sort_by_key(|(key, _)| *key);
+        rows
+    }
+
+    /// The size of the reply table, as it counts toward the limits.
+    pub fn bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.bytes).sum()
     }
 
     /// Records changes from now on, for a machine that currently stores these rows.
@@ -158,8 +178,9 @@ impl Ledger {
             replies.push(apply(command)?);
         }
         if let Some(header) = header {
+            let part = part_of(&header.id);
             self.record(header.id, &replies);
-            self.evict(header.table_bytes);
+            self.evict(part, header.table_bytes);
         }
         Ok(Outcome::Applied(replies))
     }
@@ -173,17 +194,18 @@ impl Ledger {
                 None => (None, false),
             },
         };
+        let part = &self.parts[part_of(id)];
         if let Some(index) = index {
-            let record = decode::<(WriteId, Vec<R>)>(&self.records[index].row);
+            let record = decode::<(WriteId, Vec<R>)>(&part.records[index].row);
             return Some(record.map_or(Outcome::Unreadable, |record| Outcome::Duplicate(record.1)));
         }
-        let may_be_evicted = sent_at < self.evicted_through;
+        let may_be_evicted = sent_at < part.evicted_through;
         planted!(AppliesExpiredRetry, let may_be_evicted = false);
         (is_finished || may_be_evicted).then_some(Outcome::Expired)
     }
 
     fn record<R: Serialize>(&mut self, mut id: WriteId, replies: &[R]) {
-        let mut finished = Vec::new();
+        let (mut finished, part) = (Vec::new(), part_of(&id));
         if let WriteId::Session { session, finished_below, .. } = &mut id
             && let Some(known) = self.sessions.get(session)
         {
@@ -196,17 +218,18 @@ impl Ledger {
             changes.insert(index, Some(row.clone()));
         }
         self.insert(index, Record { id, row: row.into_boxed_slice().into() });
-        finished.into_iter().for_each(|index| self.remove(index));
+        finished.into_iter().for_each(|index| self.remove(part, index));
     }
 
     /// Removes the oldest records until the rest fit. The newest one always stays.
-    fn evict(&mut self, limit_bytes: u64) {
-        while self.bytes > limit_bytes
-            && self.records.len() > 1
-            && let Some((&oldest, _)) = self.records.first_key_value()
+    fn evict(&mut self, part: usize, limit_bytes: u64) {
+        while let Part { records, bytes, .. } = &self.parts[part]
+            && *bytes > limit_bytes
+            && records.len() > 1
+            && let Some((&oldest, _)) = records.first_key_value()
         {
-            self.remove(oldest);
-            self.evicted_through = oldest;
+            self.remove(part, oldest);
+            self.parts[part].evicted_through = oldest;
         }
     }
 
@@ -219,13 +242,15 @@ impl Ledger {
                 known.by_number.insert(*number, index);
             }
         }
-        self.bytes += record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
-        self.records.insert(index, record);
+        let part = &mut self.parts[part_of(&record.id)];
+        part.bytes += record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
+        part.records.insert(index, record);
     }
 
-    fn remove(&mut self, index: u64) {
-        let record = self.records.remove(&index).expect("the maps refer to existing records");
-        self.bytes -= record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
+    fn remove(&mut self, part: usize, index: u64) {
+        let part = &mut self.parts[part];
+        let record = part.records.remove(&index).expect("the maps refer to existing records");
+        part.bytes -= record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
         match record.id {
             WriteId::Key(key) => drop(self.by_key.remove(&key)),
             WriteId::Session { session, number, .. } => {
@@ -247,8 +272,8 @@ impl Ledger {
             index: self.applied.position.index.0,
             membership_format: Membership::FORMAT,
             membership: self.applied.membership.encode().to_vec(),
-            evicted_through: self.evicted_through,
-            records: self.records.len(),
+            evicted_through: self.parts.each_ref().map(|part| part.evicted_through),
+            records: self.parts.iter().map(|part| part.records.len()).sum(),
         };
         postcard::to_extend(&summary, vec![VERSION]).expect("a summary is encodable")
     }

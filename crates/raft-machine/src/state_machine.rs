@@ -28,12 +28,14 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// writes. So a restart applies only the entries that the state lacks, and a retried write is
 /// recognized even after a crash. Transactions must be atomic, but need not be synced: the log is.
 ///
-/// In this example two maps stand in for two tables of a database:
+/// In this example two maps stand in for two tables of a database, and the crate `postcard` encodes
+/// the snapshot. `examples/sqlite` in Balsa's repository is a complete one.
 ///
 /// ```
 /// use std::collections::BTreeMap;
 /// use std::io::Read;
-/// use raft_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+/// # use raft_machine as raft_replica;
+/// use raft_replica::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 ///
 /// struct Accounts {
 ///     balances: BTreeMap<String, i64>,
@@ -135,14 +137,18 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// or the new one: use one transaction, or rename a new file. Read the stream to its end before
     /// you commit, since its checksum is verified there.
     ///
+    /// You may keep the old rows, delete them, or restore the snapshot's. The next batch corrects
+    /// them.
+    ///
     /// # Errors
     ///
     /// If the snapshot cannot be read or stored. The node stops.
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
 
-    /// Syncs all applied batches to disk. It is called after a snapshot and when the node stops. The
-    /// default does nothing, which loses no write: if a power failure leaves the state older than the
-    /// newest snapshot, the next start restores that snapshot.
+    /// Syncs all applied batches to disk. It is called after a snapshot, after every 256 MiB of log,
+    /// and when the node stops. The default does nothing, which loses no write: if a power failure
+    /// leaves the state older than the newest snapshot, the next start restores that snapshot.
+    /// Implement it to avoid that delay, or if your database reuses space only after a sync.
     ///
     /// # Errors
     ///

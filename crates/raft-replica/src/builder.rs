@@ -31,6 +31,10 @@ use crate::start::{self, Opened};
 /// [`ReplicatedNode::builder`](crate::ReplicatedNode::builder). For a
 /// [`RawStateMachine`](raft_storage::RawStateMachine), begin with [`Builder::new`] and continue with
 /// [`Builder::open`].
+///
+/// Most programs need only [`name`](Builder::name), [`data_dir`](Builder::data_dir),
+/// [`address`](Builder::address), [`join`](Builder::join), and [`start`](Builder::start) or
+/// [`start_with`](Builder::start_with).
 pub struct Builder<S = ()> {
     pub(crate) settings: Settings,
     machine: PhantomData<fn() -> S>,
@@ -71,7 +75,7 @@ impl<S> Builder<S> {
         self
     }
 
-    /// The directory for all data. It is created if it does not exist.
+    /// The directory for all data; `default.balsa` by default. It is created if it does not exist.
     pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
         self.settings.data_dir = data_dir.into();
         self
@@ -255,13 +259,13 @@ impl<S> Builder<S> {
     }
 
     /// The election timeout. A follower campaigns when it has not heard from the leader for a
-    /// random time between one and one and a half election timeouts.
+    /// random time between one and one and a half election timeouts. The default is 1 second.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.settings.election_timeout = timeout;
         self
     }
 
-    /// The interval of the leader's heartbeats.
+    /// The interval of the leader's heartbeats; 100 ms by default.
     pub fn heartbeat_interval(mut self, interval: Duration) -> Self {
         self.settings.heartbeat_interval = interval;
         self

@@ -48,13 +48,14 @@
 //! The first node bootstraps the cluster. Every other node needs the address of one member:
 //!
 //! ```no_run
-//! # use raft_replica::{ReplicatedNode, StartError, StateMachine};
-//! # async fn run<Counter: StateMachine + Default>() -> Result<(), StartError> {
+//! # use raft_replica::{BoxError, ReplicatedNode, StateMachine};
+//! # async fn run<Counter: StateMachine + Default>() -> Result<(), BoxError> {
 //! let node = |name| ReplicatedNode::<Counter>::builder().name(name).data_dir("./data");
 //! // On the first machine:
 //! let a = node("a").address("10.0.0.1:2380").start().await?;
 //! // On the second:
 //! let b = node("b").address("10.0.0.2:2380").join(["10.0.0.1:2380"]).start().await?;
+//! b.wait_until_voter().await?;
 //! # Ok(())
 //! # }
 //! ```

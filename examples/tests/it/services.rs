@@ -77,13 +77,18 @@ fn a_database_larger_than_memory_survives_while_its_members_change() {
         assert_eq!(size, format!("Integer({blobs})"));
     };
     visit(&cluster, "a");
-    // The log is purged, so new members need the snapshot.
+    // Only the last 4 MiB of the log are kept, so new members need the snapshot.
+    for _ in 0..20 {
+        cluster.ask("a", &format!("delete from visits where '{}' = ''", "x".repeat(250_000)));
+    }
     for name in ["a", "b", "c"] {
+        cluster.ask(name, "members");
         cluster.ask(name, "snapshot");
     }
     cluster.change_members(visit);
     let snapshots = cluster.directory.path().join("d.sqlite/snapshots").read_dir();
-    assert!(snapshots.expect("list snapshots").count() > 0, "d has received a snapshot");
+    let mut snapshots = snapshots.expect("list snapshots").flatten();
+    assert!(snapshots.any(|entry| entry.path().is_dir()), "d has received a snapshot");
 }
 
 #[test]
@@ -92,7 +97,7 @@ fn a_counter_is_exact_through_kills_and_pauses() {
 }
 
 #[test]
-#[ignore = "takes 2 minutes; run by `make test-long`"]
+#[ignore = "takes a minute; run by `make test-long`"]
 fn a_counter_is_exact_after_100_000_increments() {
     count_through_faults(100_000, 20);
 }

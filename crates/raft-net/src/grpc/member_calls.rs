@@ -150,7 +150,8 @@ pub async fn request_change(
             timeout_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
             change: Some(codec::change_to_wire(change)),
         };
-        let response = timeout(limit + EXTRA_WAIT, client.change_members(request)).await;
+        let response =
+            timeout(limit.saturating_add(EXTRA_WAIT), client.change_members(request)).await;
         return match response {
             Ok(Ok(reply)) => {
                 codec::outcome_from_wire(reply.into_inner()).unwrap_or(Err(ChangeFailure::Unknown))

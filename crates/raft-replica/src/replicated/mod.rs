@@ -82,6 +82,9 @@ pub enum ReplicationError {
     /// replies survive a round trip through postcard.
     #[error("the write was applied, but its stored reply cannot be decoded")]
     UnreadableReply,
+    /// [`ReplicatedNode::take_snapshot`] has failed. The node keeps running.
+    #[error("cannot take a snapshot: {0}")]
+    Snapshot(String),
 }
 
 impl From<CallError> for ReplicationError {
@@ -212,7 +215,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
 
     /// Waits until `check` returns `Some` for the local state, and returns that value. It is called
     /// at once and after each batch, as in [`ReplicatedNode::read_local`], so it may miss a state
-    /// that lasts only briefly. There is no timeout.
+    /// that lasts only briefly. The local state may be stale: call [`ReplicatedNode::read`] first if
+    /// it must include all acknowledged writes. There is no timeout.
     ///
     /// # Errors
     ///
@@ -306,6 +310,22 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.0.state.members(&membership).unwrap_or_default()
     }
 
+    /// Waits until this node is a voter. A node that [joins](Builder::join) starts as a learner,
+    /// which serves writes and reads, but does not help the cluster survive a failure.
+    ///
+    /// # Errors
+    ///
+    /// If the node stops first.
+    pub async fn wait_until_voter(&self) -> Result<(), ReplicationError> {
+        loop {
+            let (seen, status) = (self.applied_index(), self.replica().status());
+            if status.membership.voters.contains(&self.id()) && seen >= status.membership_index {
+                return Ok(());
+            }
+            self.changed_after(seen).await?;
+        }
+    }
+
     /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id. Then
     /// start it with [`Builder::join_existing`]. A node that is started with [`Builder::join`] needs
     /// none of this.
@@ -350,8 +370,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
         Err(CallError::Request(error).into())
     }
 
-    /// Takes a snapshot now and purges the log up to it, instead of waiting for
-    /// [`Builder::snapshot_entries`]. Returns the index of its last entry.
+    /// Takes a snapshot instead of waiting for [`Builder::snapshot_entries`], and returns the index
+    /// of its last entry. The log is purged up to there, except for its last few megabytes. There is
+    /// no timeout: after a restart, this first waits until the node has applied its whole log,
+    /// which may need a leader.
     ///
     /// # Errors
     ///
@@ -365,7 +387,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
                 _ = last.changed() => {}
             }
             // An older snapshot may have been in progress.
-            let taken = last.borrow_and_update().clone().map_err(ReplicationError::Rejected)?;
+            let taken = last.borrow_and_update().clone().map_err(ReplicationError::Snapshot)?;
             if taken >= wanted {
                 return Ok(taken);
             }

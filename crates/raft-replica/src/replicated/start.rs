@@ -31,9 +31,9 @@ impl<S: StateMachine> Builder<S> {
 
     /// The size limit of the table in which every node keeps the replies to recent writes, to
     /// recognize retries; 32 MiB by default. A write counts with its key, its replies and 200 bytes.
-    /// The oldest writes are evicted first. This is the window for
-    /// [idempotency keys](ReplicatedNode::write_with_key); other writes leave the table as soon as
-    /// they are acknowledged.
+    /// The oldest writes are evicted first. The limit applies separately to writes with an
+    /// [idempotency key](ReplicatedNode::write_with_key), for which it is the window, and to other
+    /// writes, which leave the table once they and all earlier ones have finished.
     ///
     /// The limit of the node that receives a write applies, so use the same on all nodes.
     pub fn reply_table_bytes(mut self, bytes: u64) -> Self {

@@ -180,7 +180,11 @@ impl<S: StateMachine> TestCluster<S> {
     /// a snapshot to catch up.
     pub async fn snapshot(&self) {
         for (number, node) in self.running() {
-            node.take_snapshot().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+            let taken = tokio::select! {
+                taken = node.take_snapshot() => taken,
+                () = node.0.running.handle.sleep(TIMEOUT) => panic!("node {number} needs a leader"),
+            };
+            taken.unwrap_or_else(|error| panic!("node {number}: {error}"));
         }
     }
 

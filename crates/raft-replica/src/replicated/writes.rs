@@ -10,7 +10,8 @@
 //! again. If commits are slow, as between regions, groups are pipelined after [`MAX_GROUP_DELAY`].
 //!
 //! The group has its own task because no caller can be relied on: any of them may be dropped, or
-//! not polled for a long time.
+//! not polled for a long time. The task runs on the callers' runtime, which wakes them fastest, so
+//! callers on different runtimes do not share a group.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 use super::{Inner, ReplicationError};
@@ -40,6 +41,8 @@ pub struct Writes<R> {
 }
 
 struct Group<R> {
+    /// The runtime of its task.
+    runtime: Id,
     commands: Commands,
     /// One for each command.
     callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
@@ -48,6 +51,11 @@ struct Group<R> {
 impl<R> Writes<R> {
     pub fn new(session: Session) -> Mutex<Writes<R>> {
         Mutex::new(Writes { session, groups: VecDeque::new(), turn: Arc::default() })
+    }
+
+    /// Removes the oldest group of this runtime.
+    fn take_group(&mut self, runtime: Id) -> Option<Group<R>> {
+        self.groups.remove(self.groups.iter().position(|group| group.runtime == runtime)?)
     }
 }
 
@@ -142,27 +150,31 @@ impl<S: StateMachine> Inner<S> {
         if command.size_bytes() > GROUP_BYTES / 2 || Trace::current().is_some() {
             return None;
         }
-        let (caller, reply) = oneshot::channel();
-        let mut writes = lock(&self.writes);
-        if let Some(group) = writes.groups.back_mut() {
-            if group.commands.size_bytes() + command.size_bytes() <= GROUP_BYTES {
+        // A runtime with a single thread runs tasks only while its owner blocks on it.
+        let current = Handle::try_current().ok();
+        let current = current.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        let handle = current.as_ref().unwrap_or(&self.running.handle.runtime);
+        let (runtime, (caller, reply)) = (handle.id(), oneshot::channel());
+        let mut guard = lock(&self.writes);
+        let writes = &mut *guard;
+        let turn = match writes.groups.iter_mut().rfind(|group| group.runtime == runtime) {
+            Some(group) if group.commands.size_bytes() + command.size_bytes() <= GROUP_BYTES => {
                 group.commands.append(command);
                 group.callers.push(caller);
                 return Some(reply);
             }
-        } else if writes.session.is_idle() && writes.turn.try_lock().is_ok() {
-            return None;
-        }
-        // If there is a full group, the new task sends that one at once.
-        let turn = writes.groups.is_empty().then(|| Arc::clone(&writes.turn));
-        writes.groups.push_back(Group { commands: command.clone(), callers: vec![caller] });
-        drop(writes);
-        // Callers are woken fastest from their own runtime. But one with a single thread runs only
-        // while its owner blocks on it, and the group may have callers from elsewhere.
-        let runtime = Handle::try_current().ok();
-        let runtime = runtime.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-        let task = GroupTask(Some(Arc::clone(self)));
-        runtime.as_ref().unwrap_or(&self.running.handle.runtime).spawn(task.run(turn));
+            // The new task sends the full group at once.
+            Some(_) => None,
+            None if writes.session.is_idle() && writes.turn.try_lock().is_ok() => return None,
+            None => Some(Arc::clone(&writes.turn)),
+        };
+        writes.groups.push_back(Group {
+            runtime,
+            commands: command.clone(),
+            callers: vec![caller],
+        });
+        drop(guard);
+        handle.spawn(GroupTask(Some(Arc::clone(self)), runtime).run(turn));
         Some(reply)
     }
 }
@@ -180,7 +192,7 @@ impl<R> Drop for Unfinished<'_, R> {
 }
 
 /// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
-struct GroupTask<S: StateMachine>(Option<Arc<Inner<S>>>);
+struct GroupTask<S: StateMachine>(Option<Arc<Inner<S>>>, Id);
 
 impl<S: StateMachine> GroupTask<S> {
     async fn run(mut self, turn: Option<Arc<tokio::sync::Mutex<()>>>) {
@@ -194,8 +206,8 @@ impl<S: StateMachine> GroupTask<S> {
         };
         yield_now().await;
         let node = self.0.take().expect("a task runs once");
-        let group = lock(&node.writes).groups.pop_front();
-        let Group { commands, mut callers } = group.expect("there is a group for each task");
+        let group = lock(&node.writes).take_group(self.1);
+        let Group { commands, mut callers, .. } = group.expect("there is a group for each task");
         let count = callers.len();
         let all_are_gone = async {
             for caller in &mut callers {
@@ -221,7 +233,7 @@ impl<S: StateMachine> GroupTask<S> {
 impl<S: StateMachine> Drop for GroupTask<S> {
     fn drop(&mut self) {
         if let Some(node) = &self.0 {
-            let _group = lock(&node.writes).groups.pop_front();
+            let _group = lock(&node.writes).take_group(self.1);
         }
     }
 }

@@ -15,7 +15,7 @@ mod join;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -277,6 +277,10 @@ fn listen_address(url: &str) -> Result<ListenAddress, StartError> {
     }
     let address = url.parse::<PeerAddress>()?.to_string();
     let found = address.to_socket_addrs().ok().and_then(|mut found| found.next());
+    let is_explicit = address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok();
+    if let Some(found) = found.filter(|found| found.ip().is_loopback() && !is_explicit) {
+        tracing::warn!(url, %found, "listening on loopback, which other machines cannot reach");
+    }
     found.map(ListenAddress::Tcp).ok_or_else(|| {
         StartError::Config(format!(
             "cannot resolve the host of {url}: set the listen address with \

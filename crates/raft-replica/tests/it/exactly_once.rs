@@ -6,12 +6,13 @@ use std::io::Read;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use raft_replica::testing::TestCluster;
 use raft_replica::{
-    Batch, BoxError, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
+    Batch, BoxError, Builder, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
     StateMachine,
 };
 use serde::{Deserialize, Serialize};
@@ -33,48 +34,58 @@ impl Replicated for Total {
     }
 }
 
-/// Starts a write on a follower that the cluster applies without the follower's knowledge. Returns
-/// the follower, the leader and the write.
-async fn write_without_response(
-    cluster: &TestCluster<Total>,
-) -> (usize, usize, tokio::task::JoinHandle<Result<u64, ReplicationError>>) {
-    loop {
-        let leader = cluster.leader().await;
-        let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let node = cluster.node(follower).clone();
-        node.read(|_| ()).await.expect("read");
-        cluster.cut(leader, follower);
-        cluster.cut(other, follower);
-        let write = tokio::spawn(async move { node.write(1).await });
-        let applied = cluster.node(leader).wait_for(|total| (total.0 == 1).then_some(()));
-        // On a very slow machine the follower may forget its leader before it has sent the write.
-        if in_time("the leader applies the write", applied).await.is_ok() {
-            return (follower, leader, write);
-        }
-    }
+/// Lets the cluster apply a follower's write without the follower's knowledge, and then sends the
+/// follower a snapshot, so that it must retry. Returns the result of that write.
+async fn retry_after_a_snapshot(table_bytes: u64) -> Result<u64, ReplicationError> {
+    // The leader must not change meanwhile, even on a busy machine.
+    let configure = move |node: Builder<Total>| {
+        node.reply_table_bytes(table_bytes).election_timeout(Duration::from_secs(3))
+    };
+    let cluster = TestCluster::start_with(3, |_| Ok(Total(0)), configure).await;
+    let number = cluster.leader().await;
+    let (leader, follower) = (cluster.node(number), cluster.node((number + 1) % 3).clone());
+    follower.read(|_| ()).await.expect("read");
+    cluster.cut(number, (number + 1) % 3);
+    let write = tokio::spawn(async move { follower.write(1).await });
+    let applied = leader.wait_for(|total| (total.0 == 1).then_some(()));
+    in_time("the leader applies the write", applied).await.expect("the leader runs");
+    assert_eq!(leader.write(10).await, Ok(11));
+    cluster.snapshot().await;
+    assert!(!write.is_finished());
+    cluster.heal();
+    let result = write.await.expect("join the task");
+    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(11));
+    result
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_gets_the_first_reply_from_a_snapshot() {
-    let cluster = TestCluster::<Total>::start(3).await;
-    let (_, leader, write) = write_without_response(&cluster).await;
-    assert_eq!(cluster.node(leader).write(10).await, Ok(11));
-    cluster.snapshot().await;
-    cluster.heal();
-    assert_eq!(write.await.expect("join the task"), Ok(1));
-    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(11));
+    assert_eq!(retry_after_a_snapshot(1000).await, Ok(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_after_expiry_fails_instead_of_applying_twice() {
-    let cluster =
-        TestCluster::start_with(3, |_| Ok(Total(0)), |node| node.reply_table_bytes(0)).await;
-    let (_, leader, write) = write_without_response(&cluster).await;
-    assert_eq!(cluster.node(leader).write(10).await, Ok(11));
-    cluster.snapshot().await;
-    cluster.heal();
-    assert_eq!(write.await.expect("join the task"), Err(ReplicationError::Expired));
-    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(11));
+    assert_eq!(retry_after_a_snapshot(0).await, Err(ReplicationError::Expired));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_runtime_does_not_hold_up_the_writes_of_another() {
+    let cluster = TestCluster::<Total>::start(1).await;
+    let node = cluster.node(cluster.leader().await);
+    let blocked = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .build()
+        .expect("build a runtime");
+    let (_unblock, blocker) = std::sync::mpsc::channel::<()>();
+    blocked.spawn(async move { blocker.recv() });
+    // The first write is alone, and the second opens a group on the blocked runtime.
+    let mut stalled = [Box::pin(node.write(0)), Box::pin(node.write(0))];
+    for write in &mut stalled {
+        let _entered = blocked.enter();
+        let _ = write.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    }
+    assert_eq!(in_time("the write completes", node.write(1)).await, Ok(1));
+    blocked.shutdown_background();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -141,7 +141,14 @@ async fn members_can_be_added_and_removed() {
     }
     cluster.members.push(("b".to_owned(), free_address()));
     let added = one.add_member(cluster.members[1].1).await.expect("add member");
-    let two = cluster.builder("b").join_existing().start().await.expect("join cluster");
+    let two = cluster
+        .builder("b")
+        .join_existing()
+        .request_timeout(Duration::MAX)
+        .start()
+        .await
+        .expect("join cluster");
+    two.wait_until_voter().await.expect("the node runs");
     assert_eq!(two.id(), added);
     assert_eq!(two.read(|sums| sums.total).await, one.read(|sums| sums.total).await);
     until("b has published its name", || one.members().iter().any(|it| it.name == "b")).await;

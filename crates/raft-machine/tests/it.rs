@@ -1,4 +1,4 @@
-//! Tests of what other versions write to the log and to snapshots.
+//! Tests of the reply table, and of what other versions write to the log and to snapshots.
 
 use std::sync::Arc;
 
@@ -87,4 +87,18 @@ fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
     assert!(applier.table_bytes() < 300, "only the last write is in the table");
     assert_eq!(apply(&mut applier, FORMAT, &payloads[0]).expect("apply"), Outcome::Expired);
     assert_eq!(applier.state().0, 100);
+}
+
+#[test]
+fn writes_without_a_key_do_not_evict_keys() {
+    let (mut applier, mut session) = (open(), Session::new(1, 1000));
+    let mut write = |key: Option<Vec<u8>>| {
+        let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), key);
+        let payload = write.payload(applier.applied_index());
+        apply(&mut applier, FORMAT, &payload).expect("apply")
+    };
+    write(Some(b"key".to_vec()));
+    // None of these finishes, so they fill their part of the table.
+    (0..50).for_each(|_| drop(write(None)));
+    assert_eq!(write(Some(b"key".to_vec())), Outcome::Duplicate(vec![1]));
 }
