@@ -58,7 +58,7 @@ FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim
 .PHONY: console test-console screenshots
-.PHONY: instructions fuzz bench fmt doc clean announce fmt-check clippy doc-check rules deny
+.PHONY: instructions fuzz bench fmt doc docs test-docs clean announce fmt-check clippy doc-check rules deny
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -98,7 +98,7 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
-test-all: console test test-console test-full ## Run all tests except the long ones
+test-all: console test test-console test-docs test-full ## Run all tests except the long ones
 
 test-full: deps announce $(TARGET_DIR)/etcd/etcd
 	@scripts/test "the libraries without RocksDB, which make test covers" $(FULL)
@@ -181,6 +181,16 @@ fmt: ## Format the source
 doc: ## Build the libraries' documentation
 	cargo doc --locked --no-deps
 	@echo "Open $(TARGET_DIR)/doc/raft_core/index.html"
+
+docs: ## Build the documentation site and check its links; needs mdBook and Python
+	cargo build --locked --bin balsa --bin kvctl
+	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
+
+test-docs: ## Run the commands of the tutorials and build the site, with the binaries of `make test`
+	cargo test --locked --no-run --quiet
+	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
+	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
+	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
 
 clean: ## Remove what was built
 	cargo clean

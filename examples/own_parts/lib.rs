@@ -19,7 +19,9 @@ pub use counters::{Counters, CountersReader};
 pub use file_log::FileLog;
 pub use replaced_file::ReplacedFile;
 
-/// Compiles the Rust blocks of the repository's README as doc tests.
+/// Compiles the Rust blocks of the repository's README and tutorials as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
-struct Readme;
+#[doc = include_str!("../../docs/tutorials/embedding.md")]
+#[doc = include_str!("../../docs/tutorials/state-machine.md")]
+struct Documents;

@@ -21,12 +21,12 @@ async fn a_healthy_node_passes_all_health_checks() {
     assert_eq!(body, "ok\n");
 }
 
-/// Every endpoint that the README lists for operators exists.
+/// Every endpoint that the operations guide lists exists.
 #[tokio::test]
-async fn the_pages_in_the_readme_exist() {
-    let readme = include_str!("../../../../README.md");
-    let operate = readme.split("\n## ").find(|section| section.starts_with("Operate\n"));
-    let words = operate.expect("README has the section").split('`');
+async fn the_pages_in_the_operations_guide_exist() {
+    let guide = include_str!("../../../../docs/operations/README.md");
+    let section = guide.split("\n## ").find(|section| section.starts_with("At a glance\n"));
+    let words = section.expect("the guide has the section").split('`');
     let paths = words.filter_map(|word| {
         let path = word.strip_prefix("http://HOST:2379").unwrap_or(word);
         path.starts_with('/').then_some(path)
