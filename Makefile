@@ -182,11 +182,13 @@ doc: ## Build the libraries' documentation
 	cargo doc --locked --no-deps
 	@echo "Open $(TARGET_DIR)/doc/raft_core/index.html"
 
-docs: ## Build the documentation site and check its links; needs mdBook and Python
-	cargo build --locked --bin balsa --bin kvctl
+docs: ## Build the documentation site and check its links; needs mdBook, Python and Node.js
+	@scripts/console --required
+	cargo build --locked --bin balsa --bin kvctl --bin sim --features balsa-sim/planted-bugs
 	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
 
 test-docs: ## Run the commands of the tutorials and build the site, with the binaries of `make test`
+	@scripts/console --required
 	cargo test --locked --no-run --quiet
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
@@ -194,7 +196,7 @@ test-docs: ## Run the commands of the tutorials and build the site, with the bin
 
 clean: ## Remove what was built
 	cargo clean
-	rm -rf console/node_modules console/test-results crates/console/bundle/*
+	rm -rf console/dist console/node_modules console/test-results crates/console/bundle/*
 
 # The parts of `check`; it only looks, `make fmt` is what changes files.
 

@@ -50,6 +50,7 @@ jobs:
       - uses: ./.github/actions/setup
         with: {packages: true, namespaces: true}
       - run: sudo scripts/deps instructions
+      - run: cargo install --locked mdbook@0.5.2
       - run: .ci/run
 
   msrv:

@@ -1,6 +1,7 @@
-// Bundles the console into crates/console/bundle, from where cargo embeds it.
+// Bundles the console into crates/console/bundle, from where cargo embeds it, and the viewer
+// for simulated runs into dist/viewer.html.
 
-import { existsSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
@@ -34,6 +35,16 @@ export async function bundle() {
   return files.set("index.html", Buffer.from(index)).set("licenses.txt", licenses(metafile));
 }
 
+/** The viewer as one page. The simulator replaces `{{data}}` by a recording. */
+async function viewer() {
+  const entryPoints = ["viewer/main.tsx", "viewer/style.css"];
+  const options = { absWorkingDir: root, entryPoints, outdir: "dist", target: "es2022" };
+  const { outputFiles } = await build({ ...options, bundle: true, minify: true, write: false });
+  const parts = { script: outputFiles[0].text, style: outputFiles[1].text };
+  const page = readFileSync(join(root, "viewer/index.html"), "utf8");
+  return page.replace(/\/\* (script|style) \*\//g, (_, part) => parts[part]);
+}
+
 /** The licence texts of the bundled packages. */
 function licenses({ inputs }) {
   const packageOf = (path) => path.match(/^node_modules\/(@[^/]+\/)?[^./][^/]*/)?.[0] ?? [];
@@ -61,4 +72,6 @@ function write(files, directory) {
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
   write(await bundle(), join(root, "../crates/console/bundle"));
+  mkdirSync(join(root, "dist"), { recursive: true });
+  writeFileSync(join(root, "dist/viewer.html"), await viewer());
 }

@@ -108,6 +108,10 @@ pub enum Bug {
     /// A follower's request for a read index also counts as its response to the next round, which
     /// other reads need.
     ReadRequestConfirmsRound,
+    /// Votes and acknowledgements are sent before the writes that they promise are durable.
+    RespondsBeforeSync,
+    /// A voter does not compare the candidate's log with its own (Raft paper, section 5.4.1).
+    VotesForAnyLog,
 }
 
 impl Bug {
@@ -150,6 +154,8 @@ impl Bug {
         Bug::ReadJoinsRound,
         Bug::KeepsNothingForSnapshots,
         Bug::ReadRequestConfirmsRound,
+        Bug::RespondsBeforeSync,
+        Bug::VotesForAnyLog,
     ];
 
     /// The name that selects the bug.
@@ -192,6 +198,8 @@ impl Bug {
             Bug::ReadJoinsRound => "read-joins-round",
             Bug::KeepsNothingForSnapshots => "keeps-nothing-for-snapshots",
             Bug::ReadRequestConfirmsRound => "read-request-confirms-round",
+            Bug::RespondsBeforeSync => "responds-before-sync",
+            Bug::VotesForAnyLog => "votes-for-any-log",
         }
     }
 
@@ -235,6 +243,8 @@ impl Bug {
             Bug::ReadJoinsRound => 39,
             Bug::KeepsNothingForSnapshots => 45,
             Bug::ReadRequestConfirmsRound => 46,
+            Bug::RespondsBeforeSync => 66,
+            Bug::VotesForAnyLog => 67,
         }
     }
 }

@@ -362,6 +362,7 @@ impl Raft {
 
     /// Sends a message once all writes issued so far are durable.
     pub(crate) fn send_durable(&mut self, to: NodeId, body: Body, fx: &mut Effects) {
+        planted!(RespondsBeforeSync, return self.send(to, body, fx));
         let last_write = self.log.writes().last_issued();
         if self.log.writes().is_persisted(last_write) {
             self.send(to, body, fx);

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::report::Report;
 use crate::runner::{self, CoverageGap, Seeds, Summary};
 use crate::shrink::shrink;
 use crate::trace::{Line, Trace};
-use crate::{explore, world};
+use crate::{explore, recording, world};
 
 /// Deterministic simulation of whole clusters, running the production code.
 #[derive(Debug, Parser)]
@@ -45,6 +46,9 @@ enum Command {
     Explore(explore::cli::Explore),
     /// Simulate retried writes to an application's state machine, and check that none applies twice.
     ExactlyOnce(ExactlyOnceArgs),
+    /// Write the pages with the runs of the course into a directory.
+    #[cfg(feature = "planted-bugs")]
+    Course { directory: PathBuf },
     /// Plant each known bug and print the first seed that catches it.
     #[cfg(feature = "planted-bugs")]
     Bugs(BugsArgs),
@@ -177,6 +181,10 @@ impl Cli {
             Command::Explore(args) => args.run(out)?,
             Command::ExactlyOnce(args) => args.run(out)?,
             #[cfg(feature = "planted-bugs")]
+            Command::Course { directory } => {
+                crate::course::write_pages(directory).map(|()| true)?
+            }
+            #[cfg(feature = "planted-bugs")]
             Command::Bugs(args) => args.run(out)?,
             #[cfg(not(feature = "planted-bugs"))]
             Command::Bugs => {
@@ -285,14 +293,35 @@ struct ReplayArgs {
     /// Print each step as one line of JSON. A failure is reported on standard error.
     #[arg(long)]
     json: bool,
+    /// Write a page that shows the run in a browser. It has the last 100,000 steps before the
+    /// failure, the end or --until.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "node"])]
+    html: Option<PathBuf>,
     #[command(flatten)]
     shared: SharedArgs,
 }
 
 impl ReplayArgs {
+    fn write_page(&self, path: &Path, until: Time, out: &mut impl Write) -> io::Result<bool> {
+        let (options, recording) = (self.shared.options(), Rc::default());
+        let report = world::run(self.seed, &options, Trace::record_to(&recording, until));
+        let mut recording = recording.take();
+        if let Some(failure) = report.failure.as_ref().filter(|_| report.ended <= until) {
+            recording.step(Some(report.ended), None, "violation", &failure.to_string());
+        }
+        let title = format!("sim replay {}{}", self.seed, options.flags());
+        recording::write_page(path, &title, &[recording])?;
+        print_failure(&report, &options, out)?;
+        writeln!(out, "wrote {}", path.display())?;
+        Ok(report.failure.is_none())
+    }
+
     fn run(&self, out: &mut impl Write) -> io::Result<bool> {
         let options = self.shared.options();
         let until = self.until.map_or(Time::NEVER, |seconds| Time((seconds * 1e6) as u64));
+        if let Some(path) = &self.html {
+            return self.write_page(path, until, out);
+        }
         let (node, json) = (self.node, self.json);
         let (printed, write_error) = (Rc::new(Cell::new(0_u64)), Rc::new(RefCell::new(None)));
         let (counter, first_error) = (Rc::clone(&printed), Rc::clone(&write_error));

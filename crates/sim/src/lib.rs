@@ -22,6 +22,7 @@
 //! | [`checks`], [`linearizability`] | the safety invariants |
 //! | [`rng`], [`queue`], [`trace`], [`counts`] | RNG, event queue, trace, coverage counters |
 //! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running and reporting seeds |
+//! | [`recording`], `course` | pages for the viewer; the runs of the course |
 //! | [`explore`] | a bounded model checker for the Raft core |
 //! | [`exactly_once`] | a smaller simulation, of retried writes to an application's state machine |
 //!
@@ -38,6 +39,8 @@ pub mod bug_search;
 pub mod checks;
 pub mod cli;
 pub mod counts;
+#[cfg(feature = "planted-bugs")]
+pub mod course;
 pub mod exactly_once;
 pub mod explore;
 pub mod faults;
@@ -48,6 +51,7 @@ pub mod network;
 pub mod node;
 pub mod options;
 pub mod queue;
+pub mod recording;
 pub mod report;
 pub mod rng;
 pub mod runner;

@@ -162,6 +162,8 @@ pub const ALL: &[Mutation] = &[
     store(Store::IgnoresUnappliedEntries, property::LEASES),
     driver(Driver::BootstrapsWhenAlone, property::ELECTABLE),
     driver(Driver::WipedKeepsId, property::ELECTABLE),
+    core(Core::RespondsBeforeSync, property::DURABLE_PROMISES),
+    core(Core::VotesForAnyLog, property::LEADER_COMPLETENESS),
 ];
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.

@@ -3,10 +3,14 @@
 //! Two runs with the same hash took the same steps, which is how determinism is tested. The text is
 //! formatted only for a replay.
 
+use std::cell::RefCell;
 use std::fmt::{self, Display, Write};
 use std::hash::{Hash, Hasher};
+use std::rc::Rc;
 
 use raft_core::{NodeId, Time};
+
+use crate::recording::Recording;
 
 /// A line of the trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,17 +74,34 @@ pub struct Trace {
     lines: u64,
     /// Receives the lines, if text output is enabled.
     sink: Option<LineSink>,
+    recording: Option<Rc<RefCell<Recording>>>,
 }
 
 impl Trace {
     /// A trace that keeps only the hash.
     pub fn silent() -> Trace {
-        Trace { hash: TraceHasher::default(), lines: 0, sink: None }
+        Trace { hash: TraceHasher::default(), lines: 0, sink: None, recording: None }
     }
 
     /// A trace that also passes each line to a function.
     pub fn to(sink: impl FnMut(&Line<'_>) + 'static) -> Trace {
-        Trace { hash: TraceHasher::default(), lines: 0, sink: Some(Box::new(sink)) }
+        Trace { sink: Some(Box::new(sink)), ..Trace::silent() }
+    }
+
+    /// A trace that adds its lines up to `until`, and the nodes' states, to a recording.
+    pub fn record_to(recording: &Rc<RefCell<Recording>>, until: Time) -> Trace {
+        let target = Rc::clone(recording);
+        let sink = move |line: &Line<'_>| {
+            if line.at <= until {
+                target.borrow_mut().add_line(line);
+            }
+        };
+        Trace { recording: Some(Rc::clone(recording)), ..Trace::to(sink) }
+    }
+
+    /// The recording of [`Trace::record_to`].
+    pub fn recording(&self) -> Option<&RefCell<Recording>> {
+        self.recording.as_deref()
     }
 
     /// Records a step of a node, or of the whole cluster if `node` is `None`. `what` names the kind
@@ -254,9 +275,6 @@ impl Hasher for TraceHasher {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
-    use std::rc::Rc;
-
     use super::*;
 
     #[test]

@@ -240,6 +240,7 @@ impl Raft {
     }
 
     fn is_up_to_date(&self, last: Position) -> bool {
+        planted!(VotesForAnyLog, return true);
         last >= self.log.summary().last()
     }
 

@@ -1,6 +1,7 @@
 //! The `sim explore` command.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 
 use clap::Args;
 
@@ -9,6 +10,7 @@ use super::bugs;
 use super::scenario::{MAX_NODES, Scenario};
 use super::scenarios;
 use super::search::{self, End, Outcome};
+use crate::recording::write_page;
 
 /// The arguments of `sim explore`.
 #[derive(Clone, Debug, PartialEq, Eq, Args)]
@@ -23,6 +25,9 @@ pub struct Explore {
     /// Stop exploring a scenario once it exceeds this many states.
     #[arg(long, default_value_t = 20_000_000)]
     max_states: u64,
+    /// Write a counterexample as a page that shows it in a browser.
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
     /// Plant each known bug of the core in the scenario expected to catch it.
     #[cfg(feature = "planted-bugs")]
     #[arg(long)]
@@ -83,7 +88,11 @@ impl Explore {
             End::Complete => writeln!(out, "  complete; all properties hold")?,
             End::StateLimit => writeln!(out, "  stopped: more states than --max-states allows")?,
             End::Violated(example) => {
-                writeln!(out, "  violated; the shortest path is:\n{example}")?
+                writeln!(out, "  violated; the shortest path is:\n{example}")?;
+                if let Some(path) = &self.html {
+                    let title = format!("sim explore: {}", scenario.name);
+                    write_page(path, &title, std::slice::from_ref(&example.recording))?;
+                }
             }
         }
         Ok(outcome)

@@ -13,6 +13,7 @@ use super::fingerprint::{self, Fingerprint, Interned};
 use super::node::{Node, NodeEvent, NodeSetup, Reaction};
 use super::properties::{History, Nodes, Violation, id_of, position_of};
 use super::scenario::{Budget, MAX_NODES, SILENCE, Scenario};
+use crate::recording::Recording;
 
 /// A state of the whole cluster. Nodes, packets and the history are interned by the [`Model`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -267,6 +268,26 @@ impl Model {
         let reaction = self.node(state, position).react(&self.setups[position], &event, true);
         reaction
             .map_or_else(|violation| vec![violation.to_string()], |reaction| reaction.transcript)
+    }
+
+    /// Records a step and its effects. It may be the one that violates a property.
+    pub fn record_step(&self, state: &State, step: Step, recording: &mut Recording) {
+        let (position, event) = self.node_event(state, step);
+        let id = id_of(position);
+        match (&event, step) {
+            (NodeEvent::Arrived(_, packet), _) => {
+                let text = format!("from {}: {packet}", packet.from());
+                recording.step(None, Some(id), "receive", &text);
+                recording.end(packet.from(), id, &packet.to_string());
+            }
+            (_, Step::Campaign(_)) => recording.step(None, Some(id), "timeout", ""),
+            (_, Step::Crash(..)) => recording.step(None, None, "fault", &step.to_string()),
+            _ => recording.step(None, Some(id), "step", &step.to_string()),
+        }
+        let reaction = self.node(state, position).react(&self.setups[position], &event, false);
+        let Ok(Reaction { node, packets, .. }) = reaction else { return };
+        recording.set_node(id, node.view());
+        packets.iter().for_each(|packet| recording.send(id, packet.to(), &packet.to_string()));
     }
 
     /// Charges a step to the budget. Returns the node that takes the step.

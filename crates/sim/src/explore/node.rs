@@ -17,14 +17,15 @@ use std::hash::Hash;
 use std::rc::Rc;
 
 use raft_core::{
-    Config, Delivery, Effect, Effects, Entry, Event, HardState, Incarnation, Index, LogSummary,
-    Membership, NodeId, Position, Raft, Reply, RoleName, Saved, SnapshotMeta, Term, Ticket, Time,
-    TransferId, WriteOp, WriteSeq,
+    Config, Delivery, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index,
+    LogSummary, Membership, NodeId, Position, Raft, Reply, RoleName, Saved, SnapshotMeta, Status,
+    Term, Ticket, Time, TransferId, WriteOp, WriteSeq,
 };
 
 use super::fingerprint::{self, Fingerprint};
 use super::model::{Packet, SentSnapshot, Snapshot};
 use super::properties::{Property, Violation};
+use crate::recording::NodeView;
 use crate::report::catch_panic;
 
 /// A node's fixed settings.
@@ -139,6 +140,15 @@ pub fn entry_at(log: &[Entry], index: Index) -> Option<&Entry> {
     log.get(usize::try_from(index.0.checked_sub(1)?).ok()?)
 }
 
+/// A short name for the content of an entry.
+pub fn entry_name(entry: &Entry) -> String {
+    match entry.kind {
+        EntryKind::COMMAND => String::from_utf8_lossy(&entry.payload).into_owned(),
+        EntryKind::MEMBERSHIP => "members".to_owned(),
+        _ => "no-op".to_owned(),
+    }
+}
+
 impl Node {
     /// A new node with an empty disk.
     ///
@@ -168,6 +178,19 @@ impl Node {
         };
         node.refresh();
         Ok(node)
+    }
+
+    /// The core's status.
+    pub fn status(&self) -> Status {
+        self.raft.status()
+    }
+
+    /// What the viewer shows of this node.
+    pub fn view(&self) -> NodeView {
+        NodeView::of(&self.status(), |index| {
+            let entry = entry_at(&self.log, index).expect("the log has all entries");
+            (entry.term, entry_name(entry))
+        })
     }
 
     /// For each fetch, whether the disk was read.

@@ -5,8 +5,9 @@ use std::fmt;
 
 use super::fingerprint::Table;
 use super::model::{Model, State, Step};
-use super::properties::Violation;
+use super::properties::{Violation, id_of};
 use super::scenario::{Scenario, play_opening};
+use crate::recording::Recording;
 
 /// The result of an exploration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +42,8 @@ pub struct Counterexample {
     pub violation: Violation,
     /// The steps, each with the events and effects of the node's core.
     pub path: Vec<(Step, Vec<String>)>,
+    /// The same steps, for the viewer.
+    pub recording: Box<Recording>,
 }
 
 /// How a state was first reached: its predecessor's number, and the index of the step.
@@ -88,7 +91,10 @@ impl Search {
         let first = match play_opening(&mut self.model, scenario) {
             Ok(first) => first,
             Err(violation) => {
-                return (0, End::Violated(Counterexample { violation, path: Vec::new() }));
+                return (
+                    0,
+                    End::Violated(Counterexample::new(violation, Vec::new(), Recording::default())),
+                );
             }
         };
         self.seen.insert(first.fingerprint(), ());
@@ -113,8 +119,8 @@ impl Search {
                             }
                         }
                         Err(violation) => {
-                            let path = self.path_to(&first, origin);
-                            return (depth + 1, End::Violated(Counterexample { violation, path }));
+                            let example = self.counterexample(&first, origin, violation);
+                            return (depth + 1, End::Violated(example));
                         }
                     }
                 }
@@ -132,7 +138,12 @@ impl Search {
 
     /// The steps from the initial state, with their events and effects. States are not stored, so
     /// they are recomputed.
-    fn path_to(&mut self, first: &State, last: Origin) -> Vec<(Step, Vec<String>)> {
+    fn counterexample(
+        &mut self,
+        first: &State,
+        last: Origin,
+        violation: Violation,
+    ) -> Counterexample {
         let mut choices = vec![last.step];
         let mut number = last.before;
         while number != 0 {
@@ -142,17 +153,32 @@ impl Search {
         }
         let mut state = first.clone();
         let mut steps = Vec::new();
-        let mut path = Vec::new();
+        let (mut path, mut recording) = (Vec::new(), Recording::default());
+        recording.step(None, None, "step", "The scenario's opening has led to this state.");
+        for (position, node) in self.model.nodes(first).iter().enumerate() {
+            recording.set_node(id_of(position), node.view());
+        }
+        for packet in (0..first.packet_count()).map(|it| self.model.packet(first, it)) {
+            recording.send(packet.from(), packet.to(), &packet.to_string());
+        }
         for choice in choices.into_iter().rev() {
             self.model.steps(&state, &mut steps);
             let step = steps[choice as usize];
             path.push((step, self.model.transcript(&state, step)));
+            self.model.record_step(&state, step, &mut recording);
             match self.model.apply(&state, step) {
                 Ok(Some(reached)) => state = reached,
-                Ok(None) | Err(_) => return path,
+                Ok(None) | Err(_) => break,
             }
         }
-        path
+        Counterexample::new(violation, path, recording)
+    }
+}
+
+impl Counterexample {
+    fn new(violation: Violation, path: Vec<(Step, Vec<String>)>, mut recording: Recording) -> Self {
+        recording.step(None, None, "violation", &violation.to_string());
+        Counterexample { violation, path, recording: Box::new(recording) }
     }
 }
 

@@ -22,6 +22,7 @@ mod liveness;
 mod lost_disks;
 mod nodes;
 mod observations;
+mod recording;
 mod setup;
 mod slow_apply;
 mod traffic;
@@ -287,7 +288,9 @@ impl World {
                 return Ok(());
             }
             self.now = at;
-            self.handle(event)?;
+            let handled = self.handle(event);
+            self.record_nodes();
+            handled?;
             self.check_event_rate()?;
         }
         self.check_end()

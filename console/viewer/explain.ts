@@ -1,0 +1,124 @@
+// One sentence for each step, with its source in the paper and in the code.
+
+import type { Step } from "./run";
+
+export interface Explanation {
+  sentence: string;
+  /** A section of the Raft paper, or of the thesis. */
+  section?: string;
+  /** A path below `crates/`. */
+  code?: string;
+}
+
+const ELECTION = { section: "paper §5.2", code: "raft-core/src/election/mod.rs" };
+const PRE_VOTE = { ...ELECTION, section: "thesis §9.6" };
+const RECEIVE = { section: "paper §5.3", code: "raft-core/src/replication/receive.rs" };
+const REPLICATE = { section: "paper §5.3", code: "raft-core/src/replication/mod.rs" };
+const COMMIT = { section: "paper §5.3, §5.4.2", code: "raft-core/src/commit.rs" };
+const SNAPSHOT = { section: "paper §7", code: "raft-core/src/snapshot.rs" };
+const READ = { section: "thesis §6.4", code: "raft-core/src/reads.rs" };
+const TERMS = { section: "paper §5.1", code: "raft-core/src/raft.rs" };
+const DISK = { section: "paper, figure 2", code: "raft-core/src/log/write.rs" };
+const CLIENT = { section: "paper §8", code: "raft-driver/src/raft_worker.rs" };
+const MEMBERS = { section: "paper §6", code: "raft-core/src/reconfiguration.rs" };
+const FAULT = { code: "sim/src/faults/mod.rs" };
+
+type Source = Omit<Explanation, "sentence">;
+
+/** For each message: its pattern, its label in the diagram, what it says, and its source. */
+const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
+  [/ PreVote /, "pre-vote?", () => "a question whether it would get a vote", PRE_VOTE],
+  [/ PreVoteReply .*(rejected|denied|false)/, "would not", () => "a no to the pre-vote", PRE_VOTE],
+  [/ PreVoteReply/, "would vote", () => "a yes to the pre-vote", PRE_VOTE],
+  [
+    /term (\d+) Vote last=(\d+)@(\d+)/,
+    "vote?",
+    ([term, index, last]) =>
+      `a request for a vote in term ${term}, for a log that ` +
+      (index === "0" ? "is empty" : `ends at index ${index} in term ${last}`),
+    ELECTION,
+  ],
+  [/ VoteReply .*(rejected|denied|false)/, "no vote", () => "a refusal to vote", ELECTION],
+  [/term (\d+) VoteReply/, "vote", ([term]) => `a vote for term ${term}`, ELECTION],
+  [
+    / Append .*commit=(\d+) \[\]/,
+    "commit",
+    ([commit]) => `an append without entries, which says that the log is committed up to ${commit}`,
+    COMMIT,
+  ],
+  [
+    / Append prev=(\d+)@(\d+)/,
+    "append",
+    ([index, term]) =>
+      index === "0"
+        ? "the first entries of the log"
+        : `entries to append, provided that entry ${index} of the receiver has term ${term}`,
+    RECEIVE,
+  ],
+  [
+    / AppendAccepted matched=(\d+)/,
+    "stored",
+    ([index]) => `a confirmation that its log equals the leader's up to index ${index}`,
+    COMMIT,
+  ],
+  [
+    / AppendRejected prev=(\d+)/,
+    "mismatch",
+    ([index]) => `a rejection, since the logs do not match at index ${index}`,
+    REPLICATE,
+  ],
+  [/ HeartbeatAck/, "alive", () => "a response to the heartbeat", REPLICATE],
+  [/term (\d+) Heartbeat/, "heartbeat", ([term]) => `a heartbeat of term ${term}`, ELECTION],
+  [
+    /term (\d+) HigherTerm/,
+    "newer term",
+    ([term]) => `the news that term ${term} has begun`,
+    TERMS,
+  ],
+  [/ ReadIndex/, "read", () => "a message about the index for a read", READ],
+  [/ TimeoutNow/, "take over", () => "the order to campaign at once", { section: "thesis §3.10" }],
+  [/^Forward/, "forward", () => "a forwarded write, or the response to one", CLIENT],
+  [/has snapshot|SnapshotProgress/, "received", () => "a receipt for a snapshot", SNAPSHOT],
+  [/snapshot/i, "snapshot", () => "a snapshot of the state", SNAPSHOT],
+];
+
+export function describeMessage(text: string) {
+  for (const [pattern, label, say, source] of MESSAGES) {
+    const match = pattern.exec(text);
+    if (match) return { label, content: say(match.slice(1)), source };
+  }
+  return { label: "message", content: "a message", source: {} };
+}
+
+export function explain({ node, what, text }: Step): Explanation {
+  const [, peer, message] = /^(?:from|to) (\w+): (.*)/s.exec(text) ?? [];
+  const { content, source } = describeMessage(message ?? "");
+  const sentences: Record<string, [string, Source?]> = {
+    send: [`${node} sends ${peer} ${content}.`, source],
+    receive: [`${peer} has sent ${node} ${content}.`, source],
+    lost: [`The network loses what ${node} has sent ${text}.`, FAULT],
+    timeout: [`${node} has not heard from a leader in time, and tries to become one.`, ELECTION],
+    heartbeat: [`${node} sends heartbeats, so that nobody starts an election.`, ELECTION],
+    role: [`${node} is now ${text}.`, ELECTION],
+    request: [`A client sends ${node} a request: ${text}.`, CLIENT],
+    response: [`${node} responds to its client: ${text}.`, CLIENT],
+    operator: [`An operator's request: ${text}.`, MEMBERS],
+    synced: [`The disk of ${node} has synced a write, which now survives a crash.`, DISK],
+    apply: [`${node} applies the committed entries ${text} to its state.`, COMMIT],
+    snapshot: [`${node} has written a snapshot of its state.`, SNAPSHOT],
+    install: [`${node} replaces its state by the leader's snapshot.`, SNAPSHOT],
+    purge: [`${node} deletes its log ${text}, which a snapshot covers.`, SNAPSHOT],
+    crash: [`${node} crashes, and keeps only what is on its disk.`, DISK],
+    boot: [`${node} starts with the term, the vote and the log on its disk.`, DISK],
+    gone: [`${node} learns that a peer's process has exited.`, { code: ELECTION.code }],
+    broken: [`${node} learns that its ${text} is broken.`, REPLICATE],
+    fault: [`Fault: ${text}.`, FAULT],
+    triggered: [`Fault at ${node}: ${text}.`, FAULT],
+    healed: ["All nodes can reach each other again."],
+    chapter: ["Step forward to see what happens."],
+    step: [text],
+    violation: [text],
+  };
+  const [sentence, where] = sentences[what] ?? [`${node ?? "The cluster"}, ${what}: ${text}.`];
+  return { sentence, ...where };
+}

@@ -1,0 +1,117 @@
+// A recorded run, as crates/sim/src/recording.rs writes it, and its state at any step.
+
+export interface NodeView {
+  role: string;
+  term: number;
+  vote: string | null;
+  /** The index of the first item of `log`. */
+  first: number;
+  /** Each entry's term and name. */
+  log: [number, string][];
+  base: number;
+  synced: number;
+  commit: number;
+  applied: number;
+  timer_us: number | null;
+  fault: string | null;
+}
+
+export interface Step {
+  us: number | null;
+  node: string | null;
+  what: string;
+  text: string;
+  nodes?: Record<string, NodeView>;
+  /** Each message's id, sender, receiver and text. */
+  sent?: [number, string, string, string][];
+  ended?: number[];
+}
+
+export interface Recording {
+  label: string;
+  omitted: number;
+  initial: Record<string, NodeView>;
+  steps: Step[];
+}
+
+export interface Message {
+  id: number;
+  from: string;
+  to: string;
+  text: string;
+  /** The steps in which it enters and leaves the network. */
+  sent: number;
+  ended?: number;
+}
+
+/** The simulator does not report every loss, so a message that never arrives is shown this long. */
+const UNDELIVERED_US = 200_000;
+
+const FAULTS = ["fault", "triggered", "crash", "died", "healed"];
+
+/** The kinds of steps that one can jump to. */
+export const MARKS = {
+  chapter: (step: Step) => step.what === "chapter",
+  election: (step: Step) =>
+    step.what === "timeout" || (step.what === "role" && /^(candidate|leader)/.test(step.text)),
+  fault: (step: Step) => FAULTS.includes(step.what),
+  violation: (step: Step) => step.what === "violation",
+  client: (step: Step) => ["request", "response", "operator"].includes(step.what),
+};
+export type Mark = keyof typeof MARKS;
+
+/** Indexes a recording, so that any step can be shown at once. */
+export class Run {
+  readonly steps: Step[];
+  readonly marks = {} as Record<Mark, number[]>;
+  /** For each node, the steps that change it. */
+  private readonly changes = new Map<string, number[]>();
+  private readonly messages: Message[] = [];
+
+  constructor(readonly recording: Recording) {
+    this.steps = recording.steps;
+    const byId = new Map<number, Message>();
+    for (const name of Object.keys(recording.initial)) this.changes.set(name, []);
+    this.steps.forEach((step, at) => {
+      for (const name in step.nodes) {
+        if (!this.changes.has(name)) this.changes.set(name, []);
+        this.changes.get(name)!.push(at);
+      }
+      for (const [id, from, to, text] of step.sent ?? []) {
+        byId.set(id, { id, from, to, text, sent: at });
+        this.messages.push(byId.get(id)!);
+      }
+      for (const id of step.ended ?? []) if (byId.has(id)) byId.get(id)!.ended = at;
+    });
+    for (const mark of Object.keys(MARKS) as Mark[]) {
+      this.marks[mark] = this.steps.flatMap((step, at) => (MARKS[mark](step) ? [at] : []));
+    }
+  }
+
+  /** The nodes that exist after a step, by name. */
+  nodes(at: number): [string, NodeView][] {
+    const nodes = [...this.changes].flatMap(([name, changes]): [string, NodeView][] => {
+      const change = changes.findLast((step) => step <= at);
+      const view =
+        change === undefined ? this.recording.initial[name] : this.steps[change].nodes![name];
+      return view?.role ? [[name, view]] : [];
+    });
+    return nodes.sort(([a], [b]) => a.length - b.length || a.localeCompare(b));
+  }
+
+  /** The messages in the network after a step, and the one that arrives in it. */
+  inFlight(at: number): Message[] {
+    const now = this.steps[at].us ?? 0;
+    const isRecent = (message: Message) =>
+      now - (this.steps[message.sent].us ?? 0) < UNDELIVERED_US;
+    return this.messages.filter(
+      (it) => it.sent <= at && (it.ended === undefined ? isRecent(it) : it.ended >= at),
+    );
+  }
+
+  /** The last steps of a kind, up to and including `at`. */
+  recent(mark: Mark, at: number, count: number): Step[] {
+    const end = this.marks[mark].findLastIndex((step) => step <= at) + 1;
+    return this.marks[mark].slice(Math.max(0, end - count), end).map((step) => this.steps[step]);
+  }
+}

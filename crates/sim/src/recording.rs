@@ -1,0 +1,214 @@
+//! Records a run for the viewer in `console/viewer`, and writes both as one HTML page.
+//!
+//! A recording is a list of steps. Each step holds only what it changes: the new state of some
+//! nodes, and the messages that enter or leave the network. `console/viewer/run.ts` has the format.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::Path;
+
+use raft_core::{Index, NodeId, Status, Term, Time};
+use serde::Serialize;
+
+use crate::trace::Line;
+
+/// Only this many steps are kept, the last ones, so that the page opens quickly.
+const MAX_STEPS: usize = 100_000;
+/// The number of entries that are shown of each log, the last ones.
+const SHOWN_ENTRIES: u64 = 12;
+/// Longer texts are cut. Most of such a text is a command's payload.
+const MAX_TEXT_CHARS: usize = 140;
+/// Where `make console` puts the viewer.
+const VIEWER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../console/dist/viewer.html");
+
+/// The steps of one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Recording {
+    /// The run's name, if a page has several.
+    pub label: String,
+    /// The number of steps before the first one that is kept.
+    omitted: u64,
+    /// The nodes before the first step.
+    initial: BTreeMap<String, NodeView>,
+    steps: VecDeque<Step>,
+    #[serde(skip)]
+    current: BTreeMap<String, NodeView>,
+    /// The ids of the messages in flight, oldest first.
+    #[serde(skip)]
+    in_flight: BTreeMap<(NodeId, NodeId, String), VecDeque<u64>>,
+    #[serde(skip)]
+    messages: u64,
+    /// The nodes that have had a line in the trace since [`Recording::take_touched`].
+    #[serde(skip)]
+    touched: BTreeSet<NodeId>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Step {
+    /// `None` in a run without a clock.
+    us: Option<u64>,
+    node: Option<String>,
+    what: &'static str,
+    text: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    nodes: BTreeMap<String, NodeView>,
+    /// Each message's id, sender, receiver and text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sent: Vec<(u64, String, String, String)>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ended: Vec<u64>,
+}
+
+/// What the viewer shows of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct NodeView {
+    role: String,
+    term: u64,
+    vote: Option<String>,
+    /// The index of the first item of `log`.
+    first: u64,
+    /// Each entry's term, and a short name for its content or nothing.
+    log: Vec<(u64, String)>,
+    /// The last entry that was purged.
+    base: u64,
+    synced: u64,
+    commit: u64,
+    applied: u64,
+    /// When its next timer is due, in a run with a clock.
+    pub timer_us: Option<u64>,
+    /// A fault that affects the node now, such as `down`.
+    pub fault: Option<&'static str>,
+}
+
+impl NodeView {
+    /// The view of a running node. `entry` returns the term and the name of an entry in its log.
+    pub fn of(status: &Status, entry: impl Fn(Index) -> (Term, String)) -> NodeView {
+        let (base, last) = (status.base.index.0, status.last.index.0);
+        let first = base.max(last.saturating_sub(SHOWN_ENTRIES)) + 1;
+        NodeView {
+            role: status.role.to_string(),
+            term: status.hard_state.term.0,
+            vote: status.hard_state.vote.map(|vote| vote.to_string()),
+            first,
+            log: (first..=last).map(|it| entry(Index(it))).map(|(term, it)| (term.0, it)).collect(),
+            base,
+            synced: status.durable.0,
+            commit: status.commit.0,
+            applied: status.applied.0,
+            timer_us: None,
+            fault: None,
+        }
+    }
+}
+
+impl Recording {
+    /// Begins a step. The following calls describe its effects.
+    pub fn step(&mut self, at: Option<Time>, node: Option<NodeId>, what: &'static str, text: &str) {
+        if self.steps.len() == MAX_STEPS {
+            self.omit_first_step();
+        }
+        let (us, node) = (at.map(|at| at.0), node.map(|node| node.to_string()));
+        self.steps.push_back(Step { us, node, what, text: text.to_owned(), ..Step::default() });
+    }
+
+    /// Sets the state of a node.
+    pub fn set_node(&mut self, id: NodeId, view: NodeView) {
+        if self.current.insert(id.to_string(), view.clone()).as_ref() != Some(&view) {
+            let nodes = self.steps.back_mut().map_or(&mut self.initial, |step| &mut step.nodes);
+            nodes.insert(id.to_string(), view);
+        }
+    }
+
+    /// Marks a node as down. It keeps the state that it had last.
+    pub fn set_down(&mut self, id: NodeId) {
+        let last = self.current.get(&id.to_string()).cloned().unwrap_or_default();
+        self.set_node(id, NodeView { fault: Some("down"), timer_us: None, ..last });
+    }
+
+    /// Adds a message to the network.
+    pub fn send(&mut self, from: NodeId, to: NodeId, text: &str) {
+        self.messages += 1;
+        self.in_flight.entry((from, to, text.to_owned())).or_default().push_back(self.messages);
+        if let Some(step) = self.steps.back_mut() {
+            step.sent.push((self.messages, from.to_string(), to.to_string(), text.to_owned()));
+        }
+    }
+
+    /// Removes a message from the network, because it has arrived or is lost.
+    pub fn end(&mut self, from: NodeId, to: NodeId, text: &str) {
+        let key = (from, to, text.to_owned());
+        let Some(ids) = self.in_flight.get_mut(&key) else { return };
+        let id = ids.pop_front();
+        if ids.is_empty() {
+            self.in_flight.remove(&key);
+        }
+        if let Some(step) = self.steps.back_mut() {
+            step.ended.extend(id);
+        }
+    }
+
+    /// Forgets all steps so far, but not their effect on the nodes.
+    pub fn omit_steps(&mut self) {
+        while !self.steps.is_empty() {
+            self.omit_first_step();
+        }
+    }
+
+    /// The text of the step that reports a violation.
+    pub fn violation(&self) -> Option<&str> {
+        self.steps.iter().find(|step| step.what == "violation").map(|step| step.text.as_str())
+    }
+
+    /// Adds a line of the simulator's trace.
+    pub fn add_line(&mut self, line: &Line<'_>) {
+        self.touched.extend(line.node);
+        if matches!(line.what, "run" | "done") {
+            return;
+        }
+        let text: String = line.text.chars().take(MAX_TEXT_CHARS).collect();
+        // A loss is reported directly after its message.
+        let last_sent = self.steps.back().and_then(|step| step.sent.last()).map(|it| it.3.clone());
+        self.step(Some(line.at), line.node, line.what, &text);
+        let (address, _) = line.text.split_once(": ").unwrap_or((line.text, ""));
+        let peer = address.rsplit_once(" n").and_then(|it| u64::from_str_radix(it.1, 16).ok());
+        let message = line.text.get(address.len() + 2..).unwrap_or_default();
+        let message: String = message.chars().take(MAX_TEXT_CHARS).collect();
+        match (line.what, line.node, peer.map(NodeId)) {
+            ("send", Some(from), Some(to)) => self.send(from, to, &message),
+            ("receive", Some(to), Some(from)) => self.end(from, to, &message),
+            ("lost", Some(from), Some(to)) => self.end(from, to, &last_sent.unwrap_or_default()),
+            _ => {}
+        }
+    }
+
+    /// The nodes whose state may have changed since the last call.
+    pub fn take_touched(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.touched)
+    }
+
+    fn omit_first_step(&mut self) {
+        self.initial.extend(self.steps.pop_front().into_iter().flat_map(|step| step.nodes));
+        self.omitted += 1;
+    }
+}
+
+/// Writes a page that shows these runs and needs no server.
+///
+/// # Errors
+///
+/// If the viewer was not built, or the file cannot be written.
+pub fn write_page(path: &Path, title: &str, runs: &[Recording]) -> io::Result<()> {
+    #[derive(Serialize)]
+    struct Page<'a> {
+        title: &'a str,
+        runs: &'a [Recording],
+    }
+
+    let viewer = std::fs::read_to_string(VIEWER).map_err(|error| {
+        io::Error::other(format!("cannot read the viewer ({error}): run `make console`"))
+    })?;
+    // Inside a script element, `</script` would end the data.
+    let data = serde_json::to_string(&Page { title, runs })?.replace('<', "\\u003c");
+    std::fs::write(path, viewer.replacen("{{data}}", &data, 1))
+        .map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))
+}
