@@ -28,7 +28,7 @@ type Source = Omit<Explanation, "sentence">;
 /** For each message: its pattern, its label in the diagram, what it says, and its source. */
 const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
   [/ PreVote /, "pre-vote?", () => "a question whether it would get a vote", PRE_VOTE],
-  [/ PreVoteReply .*(rejected|denied|false)/, "would not", () => "a no to the pre-vote", PRE_VOTE],
+  [/ PreVoteReply .*false/, "would not", () => "a no to the pre-vote", PRE_VOTE],
   [/ PreVoteReply/, "would vote", () => "a yes to the pre-vote", PRE_VOTE],
   [
     /term (\d+) Vote last=(\d+)@(\d+)/,
@@ -38,7 +38,7 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
       (index === "0" ? "is empty" : `ends at index ${index} in term ${last}`),
     ELECTION,
   ],
-  [/ VoteReply .*(rejected|denied|false)/, "no vote", () => "a refusal to vote", ELECTION],
+  [/ VoteReply .*false/, "no vote", () => "a refusal to vote", ELECTION],
   [/term (\d+) VoteReply/, "vote", ([term]) => `a vote for term ${term}`, ELECTION],
   [
     / Append .*commit=(\d+) \[\]/,
@@ -95,7 +95,7 @@ export function explain({ node, what, text }: Step): Explanation {
   const { content, source } = describeMessage(message ?? "");
   const sentences: Record<string, [string, Source?]> = {
     send: [`${node} sends ${peer} ${content}.`, source],
-    receive: [`${peer} has sent ${node} ${content}.`, source],
+    receive: [`${node} receives from ${peer} ${content}.`, source],
     lost: [`The network loses what ${node} has sent ${text}.`, FAULT],
     timeout: [`${node} has not heard from a leader in time, and tries to become one.`, ELECTION],
     heartbeat: [`${node} sends heartbeats, so that nobody starts an election.`, ELECTION],

@@ -3,7 +3,7 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { describeMessage, explain } from "./explain";
-import { type Mark, type Message, type NodeView, type Recording, Run } from "./run";
+import { type Mark, type Message, type NodeView, type Recording, Run, type Step } from "./run";
 
 const SOURCE = "https://github.com/balsa-kv/balsa/blob/main/crates/";
 /** Messages beyond this many on one link are only counted. */
@@ -69,10 +69,10 @@ function Viewer() {
       </header>
       {chapter && <p class="chapter">{chapter.text}</p>}
       <div class="stage">
-        <Network nodes={nodes} messages={run.inFlight(at)} at={at} active={step.node} />
+        <Network nodes={nodes} messages={run.inFlight(at)} at={at} step={step} />
         <Logs nodes={nodes} now={step.us} />
       </div>
-      <p class={`step ${step.what}`} role="status">
+      <p class={step.what === "violation" ? "step violation" : "step"} role="status">
         {step.what === "violation" && <strong>Violation. </strong>}
         {sentence}
         <small>
@@ -152,7 +152,7 @@ function Viewer() {
 type Nodes = [string, NodeView][];
 
 /** The nodes on a circle, and the messages between them. */
-function Network(props: { nodes: Nodes; messages: Message[]; at: number; active: string | null }) {
+function Network(props: { nodes: Nodes; messages: Message[]; at: number; step: Step }) {
   const place = new Map(
     props.nodes.map(([name], number) => {
       const angle = (2 * Math.PI * number) / props.nodes.length;
@@ -166,19 +166,20 @@ function Network(props: { nodes: Nodes; messages: Message[]; at: number; active:
     const [dx, dy] = [end[0] - start[0], end[1] - start[1]];
     const length = Math.hypot(dx, dy);
     // The two directions run side by side.
-    const point = (along: number) => [
-      start[0] + (dx * along - dy * 9) / length,
-      start[1] + (dy * along + dx * 9) / length,
+    const point = (along: number, aside = 6) => [
+      start[0] + (dx * along - dy * aside) / length,
+      start[1] + (dy * along + dx * aside) / length,
     ];
     const more = messages.length - MESSAGES_PER_LINK;
     return (
       <g>
         <path d={`M${point(34)}L${point(length - 38)}`} marker-end="url(#arrow)" />
         {messages.slice(0, MESSAGES_PER_LINK).map((message, number) => {
-          const arrives = message.ended === props.at;
-          const [x, y] = point(length * ((arrives ? 0.6 : 0.45) - 0.14 * number));
+          const ends = message.ended === props.at;
+          const outcome = !ends ? "" : props.step.what === "receive" ? "arrives" : "lost";
+          const [x, y] = point(length * (outcome === "arrives" ? 0.62 : 0.5), 24);
           return (
-            <text x={x} y={y + 4 + 9 * number} class={arrives ? "message arrives" : "message"}>
+            <text x={x} y={y + 4 + 13 * number} class={`message ${outcome}`}>
               <title>{message.text}</title>
               {describeMessage(message.text).label}
               {number > 0 && more > 0 && ` +${more}`}
@@ -195,7 +196,7 @@ function Network(props: { nodes: Nodes; messages: Message[]; at: number; active:
       </marker>
       {props.nodes.map(([name, { role, fault }]) => (
         <g class={`node ${role} ${fault ?? ""}`} transform={`translate(${place.get(name)})`}>
-          <circle r="32" class={name === props.active ? "active" : ""} />
+          <circle r="32" class={name === props.step.node ? "active" : ""} />
           <text class="name">{name}</text>
           <text y="14">{fault === "down" ? fault : role}</text>
           {fault && fault !== "down" && (

@@ -293,7 +293,7 @@ struct ReplayArgs {
     /// Print each step as one line of JSON. A failure is reported on standard error.
     #[arg(long)]
     json: bool,
-    /// Write a page that shows the run in a browser. It has the last 100,000 steps before the
+    /// Write a page that shows the run in a browser. It has the last 50,000 steps before the
     /// failure, the end or --until.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "node"])]
     html: Option<PathBuf>,

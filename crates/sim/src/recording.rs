@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::trace::Line;
 
 /// Only this many steps are kept, the last ones, so that the page opens quickly.
-const MAX_STEPS: usize = 100_000;
+const MAX_STEPS: usize = 50_000;
 /// The number of entries that are shown of each log, the last ones.
 const SHOWN_ENTRIES: u64 = 12;
 /// Longer texts are cut. Most of such a text is a command's payload.
@@ -32,7 +32,7 @@ pub struct Recording {
     initial: BTreeMap<String, NodeView>,
     steps: VecDeque<Step>,
     #[serde(skip)]
-    current: BTreeMap<String, NodeView>,
+    current: BTreeMap<NodeId, NodeView>,
     /// The ids of the messages in flight, oldest first.
     #[serde(skip)]
     in_flight: BTreeMap<(NodeId, NodeId, String), VecDeque<u64>>,
@@ -113,7 +113,7 @@ impl Recording {
 
     /// Sets the state of a node.
     pub fn set_node(&mut self, id: NodeId, view: NodeView) {
-        if self.current.insert(id.to_string(), view.clone()).as_ref() != Some(&view) {
+        if self.current.insert(id, view.clone()).as_ref() != Some(&view) {
             let nodes = self.steps.back_mut().map_or(&mut self.initial, |step| &mut step.nodes);
             nodes.insert(id.to_string(), view);
         }
@@ -121,8 +121,17 @@ impl Recording {
 
     /// Marks a node as down. It keeps the state that it had last.
     pub fn set_down(&mut self, id: NodeId) {
-        let last = self.current.get(&id.to_string()).cloned().unwrap_or_default();
+        let last = self.current.get(&id).cloned().unwrap_or_default();
         self.set_node(id, NodeView { fault: Some("down"), timer_us: None, ..last });
+    }
+
+    /// Hides the nodes that have left the cluster for good. Their views have no role.
+    pub fn retain_nodes(&mut self, exists: impl Fn(NodeId) -> bool) {
+        let gone: Vec<_> = self.current.keys().copied().filter(|id| !exists(*id)).collect();
+        for id in gone {
+            self.set_node(id, NodeView::default());
+            self.current.remove(&id);
+        }
     }
 
     /// Adds a message to the network.

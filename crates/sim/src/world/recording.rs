@@ -10,6 +10,7 @@ impl World {
     pub(super) fn record_nodes(&self) {
         let Some(recording) = self.trace.recording() else { return };
         let mut recording = recording.borrow_mut();
+        recording.retain_nodes(|id| self.nodes.contains_key(&id));
         for id in recording.take_touched() {
             let Some(node) = self.nodes.get(&id) else { continue };
             let Some(process) = &node.process else {
