@@ -1,6 +1,6 @@
 // One sentence for each step, with its source in the paper and in the code.
 
-import type { Step } from "./run";
+import type { NodeView, Step } from "./run";
 
 export interface Explanation {
   sentence: string;
@@ -79,6 +79,12 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
   [/ TimeoutNow/, "take over", () => "the order to campaign at once", { section: "thesis §3.10" }],
   [/^Forward/, "forward", () => "a forwarded write, or the response to one", CLIENT],
   [/has snapshot|SnapshotProgress/, "received", () => "a receipt for a snapshot", SNAPSHOT],
+  [
+    / Snapshot(Ack|Accepted|Installed)/,
+    "installed",
+    () => "word that it has installed the snapshot",
+    SNAPSHOT,
+  ],
   [/snapshot/i, "snapshot", () => "a snapshot of the state", SNAPSHOT],
 ];
 
@@ -115,10 +121,44 @@ export function explain({ node, what, text }: Step): Explanation {
     fault: [`Fault: ${text}.`, FAULT],
     triggered: [`Fault at ${node}: ${text}.`, FAULT],
     healed: ["All nodes can reach each other again."],
-    chapter: ["Step forward to see what happens."],
+    chapter: [text],
     step: [text],
     violation: [text],
   };
   const [sentence, where] = sentences[what] ?? [`${node ?? "The cluster"}, ${what}: ${text}.`];
   return { sentence, ...where };
+}
+
+/** What a step has changed on its node, as further sentences. */
+export function consequences(step: Step, before?: NodeView, after?: NodeView): string {
+  if (!before || !after || step.what === "crash") return "";
+  const said = [];
+  if (after.role !== before.role || after.term !== before.term) {
+    said.push(`It is now a ${after.role} in term ${after.term}.`);
+  }
+  const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
+  if (term && step.sent?.some(([, , , reply]) => /VoteReply granted=false/.test(reply))) {
+    const [ownIndex, ownTerm] = [before.first + before.log.length - 1, before.log.at(-1)?.[0] ?? 0];
+    if (+term === before.term && before.vote) said.push("It refuses: it has voted in this term.");
+    else if ((ownTerm - +last || ownIndex - +index) > 0)
+      said.push("It refuses: its own log is ahead.");
+  }
+  const termAt = (view: NodeView, at: number) => view.log[at - view.first]?.[0];
+  const replaced = before.log.findIndex(
+    ([was], at) => (termAt(after, before.first + at) ?? was) !== was,
+  );
+  if (replaced >= 0) said.push(`It replaces its entries from index ${before.first + replaced} on.`);
+  const matched = Number(/AppendAccepted matched=(\d+)/.exec(step.text)?.[1]);
+  const stored = termAt(after, matched);
+  if (after.commit > before.commit) {
+    said.push(`It takes the log as committed up to index ${after.commit}.`);
+  } else if (
+    step.what === "receive" &&
+    after.role === "leader" &&
+    matched > after.commit &&
+    stored < after.term
+  ) {
+    said.push(`That entry is from term ${stored}, not from its own, so it does not commit it.`);
+  }
+  return said.join(" ");
 }

@@ -2,7 +2,7 @@
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { describeMessage, explain } from "./explain";
+import { consequences, describeMessage, explain } from "./explain";
 import { type Mark, type Message, type NodeView, type Recording, Run, type Step } from "./run";
 
 const SOURCE = "https://github.com/balsa-kv/balsa/blob/main/crates/";
@@ -35,11 +35,14 @@ function Viewer() {
     if (by && !(event.target instanceof HTMLInputElement)) seek(at + by);
   };
 
-  // The runs of a lesson have the same chapters, so a switch stays in the chapter.
+  // A switch stays in the chapter, or goes back to the one in which the runs begin to differ.
   const choose = (other: number) => {
-    const chapters = runs[other].marks.chapter;
-    const chapter = run.marks.chapter.findLastIndex((start) => start <= at);
-    setPlace([other, chapters[Math.min(chapter, chapters.length - 1)] ?? 0]);
+    const { steps, marks } = runs[other];
+    const differs = run.steps.findIndex(
+      (it, at) => JSON.stringify(it) !== JSON.stringify(steps[at]),
+    );
+    const place = differs < 0 ? at : Math.min(at, differs);
+    setPlace([other, marks.chapter.findLast((start) => start <= place) ?? 0]);
   };
   const jump = (mark: Mark) => {
     const next = run.marks[mark].find((marked) => marked > at);
@@ -52,6 +55,7 @@ function Viewer() {
 
   const [nodes, { sentence, section, code }] = [run.nodes(at), explain(step)];
   const [chapter] = run.recent("chapter", at, 1);
+  const own = (nodes: Nodes) => nodes.find(([name]) => name === step.node)?.[1];
   const hasClock = step.us !== null;
   return (
     <main>
@@ -74,7 +78,7 @@ function Viewer() {
       </div>
       <p class={step.what === "violation" ? "step violation" : "step"} role="status">
         {step.what === "violation" && <strong>Violation. </strong>}
-        {sentence}
+        {sentence} {consequences(step, own(run.nodes(at - 1)), own(nodes))}
         <small>
           {section}{" "}
           {code && (

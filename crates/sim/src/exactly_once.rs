@@ -1,6 +1,6 @@
 //! Simulates exactly-once writes, with the production driver, sessions and reply table.
 //!
-//! Three nodes replicate a [`Tally`] of unique commands. Their clients retry with short timeouts,
+//! Three nodes replicate a list of unique commands. Their clients retry with short timeouts,
 //! while nodes lose power or pause, and links drop or delay frames. Half of the seeds have a reply
 //! table of a few records, so that retries expire. In the others, a write with an idempotency key
 //! moves to another node when its own crashes. A seed fails if:

@@ -2,7 +2,7 @@
 //!
 //! A lesson about a rule runs its schedule twice, the second time with that rule switched off. The
 //! schedule only says what clients, timers, disks and the network do. What the nodes do about it,
-//! and whether that breaks a promise, comes from the core and the checks in [`cluster`].
+//! and whether that breaks a promise, comes from the core and the checks in `cluster.rs`.
 
 mod cluster;
 
@@ -121,6 +121,8 @@ fn repair(c: &mut Cluster) {
     c.partition(&[1]).write(1, "a").write(1, "b").settle();
     c.say("The other two elect n2, and a client writes c there.");
     c.time_out(2).settle().write(2, "c").settle();
+    c.say("n2 restarts and is elected again. A new leader assumes that all logs equal its own.");
+    c.crash(2).restart(2).time_out(2).settle();
     c.say("The network heals. The logs of n1 and n2 differ from index 2 on.");
     c.heal().heartbeat(2).settle();
 }
