@@ -168,7 +168,7 @@ pub const ALL: &[Mutation] = &[
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.
 pub const OTHER_PROPERTIES: &[(&str, &Mutation)] = &[
-    (property::LOG_MATCHING, &core(Core::AppendEndsLog, property::ELECTABLE)),
+    (property::LOG_MATCHING, &driver(Driver::BootstrapsWhenAlone, property::ELECTABLE)),
     (property::LEADER_COMPLETENESS, &core(Core::AppendEndsLog, property::ELECTABLE)),
     (property::MONOTONIC_COMMIT, &core(Core::AppendEndsLog, property::ELECTABLE)),
     (property::ACKNOWLEDGED_WRITES, &core(Core::AcknowledgesAllSent, property::ELECTABLE)),
