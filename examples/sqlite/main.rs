@@ -62,7 +62,7 @@ impl StateMachine for Database {
     }
 
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError> {
-        let transaction = self.connection.get_mut().expect("it is never locked").transaction()?;
+        let transaction = self.connection.get_mut().expect("unpoisoned mutex").transaction()?;
         let changes = batch.apply(|sql| match transaction.execute(&sql, []) {
             Ok(changed) => Ok(Ok(changed)),
             // Every node rejects an invalid statement alike. A local failure stops this node.
@@ -99,7 +99,7 @@ impl StateMachine for Database {
         let copy = self.directory.join("incoming.db");
         io::copy(snapshot, &mut File::create(&copy)?)?;
         // SQLite restores a backup in one transaction.
-        self.connection.get_mut().expect("it is never locked").restore(
+        self.connection.get_mut().expect("unpoisoned mutex").restore(
             MAIN_DB,
             &copy,
             Some(|_| ()),
