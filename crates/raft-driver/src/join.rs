@@ -174,7 +174,7 @@ impl Cluster<'_> {
         Ok(steps)
     }
 
-    /// Moves or promotes a member.
+    /// Moves, renames or promotes a member.
     fn update(
         &self,
         known: &MemberStatus,
@@ -182,8 +182,8 @@ impl Cluster<'_> {
         context: Bytes,
     ) -> Result<Vec<Step>, JoinStatus> {
         let id = known.id;
-        let recorded = self.status.membership.members.get(&id).and_then(|it| it.storage_id);
-        if recorded.is_some_and(|recorded| recorded != request.storage_id) {
+        let recorded = self.status.membership.members.get(&id);
+        if recorded.and_then(|it| it.storage_id).is_some_and(|it| it != request.storage_id) {
             return Err(JoinStatus::OtherDirectory);
         }
         if known.peer_urls != request.peer_urls {
@@ -193,6 +193,10 @@ impl Cluster<'_> {
                 self.check_is_gone(id)?;
                 self.check_urls_are_free(request)?;
             }
+            return Ok(vec![Step::SetContext { id, context }]);
+        }
+        // A member that an operator has added has no name yet.
+        if recorded.is_some_and(|it| it.context != context) {
             return Ok(vec![Step::SetContext { id, context }]);
         }
         match known.is_learner {

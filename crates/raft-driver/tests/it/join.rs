@@ -132,6 +132,14 @@ fn a_member_moves_only_if_its_old_address_is_silent() {
 }
 
 #[test]
+fn a_member_gets_the_name_that_it_asks_for() {
+    let (mut status, own) = (leader(&[0, 0]), request(3, "n3", "u3"));
+    assert_eq!(decided(&status, &own), Err(JoinStatus::Voter));
+    status.membership.members.get_mut(&NodeId(3)).unwrap().context = "no name".into();
+    assert_eq!(decided(&status, &own).unwrap(), "set-context n3");
+}
+
+#[test]
 fn a_joiner_gives_up_only_if_its_namesake_stays_alive() {
     let mut joiner = Joiner::new(Duration::from_secs(1), true);
     let mut next = |second: u64, status| joiner.on_response(Time(second * 1_000_000), status);

@@ -143,11 +143,6 @@ impl<R: Send + 'static> NodeHandle<R> {
             let max_learners = self.policy.max_learners;
             let cluster = join::Cluster { status: &status, members: &members, max_learners };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
-                Decision::Respond(JoinStatus::Voter | JoinStatus::Learner)
-                    if membership::members(&status.membership)[&request.member].name.is_empty() =>
-                {
-                    vec![Step::SetContext { id: request.member, context: membership::encode(&own) }]
-                }
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
             };
