@@ -291,7 +291,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             Ok(job) => out.snapshots.push(PreparedSnapshot(job)),
             Err(error) => {
                 out.completions.push(Event::SnapshotFailed);
-                out.outgoing.notices.push(Notice::Failed { what: "prepare a snapshot", error });
+                out.outgoing.notices.push(Notice::SnapshotFailed(error));
             }
         }
     }

@@ -481,7 +481,9 @@ pub enum Notice {
     },
     /// See [`raft_core::Effect::NeedsAnotherSnapshot`].
     NeedsAnotherSnapshot(NodeId),
-    /// A disk operation failed, and can be retried.
+    /// Taking a snapshot failed. The core tries again later.
+    SnapshotFailed(StorageError),
+    /// Another disk operation failed, and can be retried.
     Failed {
         /// What was attempted.
         what: &'static str,

@@ -33,7 +33,7 @@ impl SnapshotWorker {
             Ok(Some(meta)) => out.apply.push(ApplyItem::SnapshotWritten(meta)),
             Ok(None) => out.completions.push(Event::SnapshotFailed),
             Err(error) => {
-                out.outgoing.notices.push(Notice::Failed { what: "take a snapshot", error });
+                out.outgoing.notices.push(Notice::SnapshotFailed(error));
                 out.completions.push(Event::SnapshotFailed);
             }
         }

@@ -395,7 +395,7 @@ impl Observer for Metrics {
             }
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
-            Notice::Failed { .. } => self.disk_failures.increment(1),
+            Notice::SnapshotFailed(_) | Notice::Failed { .. } => self.disk_failures.increment(1),
             _ => {}
         }
     }

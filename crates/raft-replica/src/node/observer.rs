@@ -151,6 +151,9 @@ impl Observer for NodeObserver {
                     self.setting_names.catch_up_log_bytes
                 );
             }
+            Notice::SnapshotFailed(error) => {
+                tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
+            }
             Notice::Failed { what, error } => {
                 tracing::warn!(what, %error, "operation failed, will retry");
             }

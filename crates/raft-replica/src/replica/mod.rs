@@ -313,6 +313,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.shared.leadership.subscribe()
     }
 
+    /// A watch channel with the index of each new snapshot, or why taking it failed.
+    pub(crate) fn snapshots(&self) -> watch::Receiver<Result<Index, String>> {
+        self.shared.last_snapshot.subscribe()
+    }
+
     /// A copy of the protocol's state. It includes the membership, so it is too slow for every
     /// request.
     pub fn status(&self) -> Status {

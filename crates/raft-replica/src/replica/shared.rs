@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
-use raft_core::{Event, NodeId, RoleName, Status, StopReason, Term, Time};
+use raft_core::{Event, Index, NodeId, RoleName, Status, StopReason, Term, Time};
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
 use raft_driver::request::{
@@ -145,6 +145,8 @@ pub struct Shared<R> {
     last_call: AtomicU64,
     /// This node's role and the current leader.
     pub leadership: watch::Sender<Leadership>,
+    /// The index of the newest snapshot since the start, or why the last attempt failed.
+    pub last_snapshot: watch::Sender<Result<Index, String>>,
     /// Why the protocol requires the node to stop.
     pub stop_reason: OnceLock<StopReason>,
     /// The message of a panic in the Raft worker.
@@ -175,6 +177,7 @@ impl<R> Shared<R> {
             calls: Mutex::new(Some(PendingCalls::new(limits))),
             last_call: AtomicU64::new(0),
             leadership: watch::Sender::new(Leadership { role, term: hard_state.term, leader }),
+            last_snapshot: watch::Sender::new(Ok(Index::ZERO)),
             stop_reason: OnceLock::new(),
             panicked: OnceLock::new(),
             threads: Default::default(),
@@ -430,8 +433,17 @@ impl<R> Shared<R> {
     /// Delivers notices to the observer and responses to callers.
     fn respond(&self, outgoing: &mut Outgoing<R>) {
         for notice in outgoing.notices.drain(..) {
-            if let Notice::RoleChanged { role, term, leader } = notice {
-                self.leadership.send_replace(Leadership { role, term, leader });
+            match &notice {
+                &Notice::RoleChanged { role, term, leader } => {
+                    self.leadership.send_replace(Leadership { role, term, leader });
+                }
+                Notice::SnapshotTaken(meta) | Notice::SnapshotInstalled(meta) => {
+                    self.last_snapshot.send_modify(|last| *last = Ok(meta.position.index));
+                }
+                Notice::SnapshotFailed(error) => {
+                    self.last_snapshot.send_modify(|last| *last = Err(error.to_string()));
+                }
+                _ => {}
             }
             self.observer.notice(&notice);
         }

@@ -379,7 +379,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// If the snapshot cannot be written, or the node stops first.
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
-        let (wanted, mut last) = (self.applied_index(), self.0.metrics.last_snapshot.subscribe());
+        let (wanted, mut last) = (self.applied_index(), self.replica().snapshots());
         self.replica().reclaim_space(true);
         loop {
             tokio::select! {

@@ -14,7 +14,7 @@ use super::{Inner, ReplicatedNode};
 use crate::builder::Builder;
 use crate::directory::{self, DiskSpaceSource as _};
 use crate::error::StartError;
-use crate::membership::{self, InitialMember};
+use crate::membership::InitialMember;
 use crate::runtime::NodeRuntime;
 use crate::settings::LogLocation;
 use crate::start;
@@ -26,7 +26,7 @@ impl<S: StateMachine> Builder<S> {
     /// directory, and neither [`Builder::join`] nor [`Builder::initial_members`], it bootstraps a
     /// cluster that others can join.
     pub fn address(self, address: impl Display) -> Self {
-        self.advertise_peer([membership::peer_url(address)])
+        self.advertise_peer([address.to_string()])
     }
 
     /// The size limit of the table in which every node keeps the replies to recent writes, to

@@ -7,7 +7,6 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use raft_core::{Index, RoleName};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
-use tokio::sync::watch;
 
 use crate::replica::{Observer, Span};
 
@@ -19,8 +18,6 @@ pub struct Metrics {
     pub duplicates: Counter,
     pub write_seconds: Histogram,
     pub read_seconds: Histogram,
-    /// The index of the newest snapshot, or why the last attempt failed.
-    pub last_snapshot: watch::Sender<Result<Index, String>>,
     is_leader: Gauge,
     has_leader: Gauge,
     term: Gauge,
@@ -44,7 +41,6 @@ impl Metrics {
             duplicates: counter!("raft_write_duplicates_total", labels),
             write_seconds: histogram!("raft_write_duration_seconds", labels),
             read_seconds: histogram!("raft_read_duration_seconds", labels),
-            last_snapshot: watch::Sender::new(Ok(Index::ZERO)),
             is_leader: gauge!("raft_is_leader", labels),
             has_leader: gauge!("raft_has_leader", labels),
             term: gauge!("raft_term", labels),
@@ -78,17 +74,8 @@ impl Observer for Metrics {
                 self.has_leader.set(u8::from(leader.is_some()));
                 self.term.set(term.0 as f64);
             }
-            Notice::SnapshotTaken(meta) => {
-                self.snapshots_taken.increment(1);
-                self.last_snapshot.send_modify(|last| *last = Ok(meta.position.index));
-            }
-            Notice::Failed { what: "prepare a snapshot" | "take a snapshot", error } => {
-                self.last_snapshot.send_modify(|last| *last = Err(error.to_string()));
-            }
-            Notice::SnapshotInstalled(meta) => {
-                self.snapshots_installed.increment(1);
-                self.last_snapshot.send_modify(|last| *last = Ok(meta.position.index));
-            }
+            Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
+            Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
             _ => {}
         }
         self.next.notice(notice);

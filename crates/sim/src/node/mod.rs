@@ -353,6 +353,9 @@ impl Process {
         for notice in outgoing.notices {
             match notice {
                 Notice::SnapshotOffered { .. } => self.is_offered_snapshot = true,
+                Notice::SnapshotFailed(error) => {
+                    output.failures.push(format!("take a snapshot: {error}"))
+                }
                 Notice::Failed { what, error } => output.failures.push(format!("{what}: {error}")),
                 // A stale notice without a sender refers to fetched entries.
                 Notice::Ignored { from: None, reason: Ignored::Stale } => output.stale_fetches += 1,

@@ -217,6 +217,9 @@ impl Cluster {
         for notice in outgoing.notices {
             match notice {
                 Notice::SnapshotInstalled(_) => node.installs += 1,
+                Notice::SnapshotFailed(error) if !self.may_fail.contains(&id) => {
+                    panic!("{id} failed to take a snapshot: {error}")
+                }
                 Notice::Failed { what, error } if !self.may_fail.contains(&id) => {
                     panic!("{id} failed to {what}: {error}")
                 }
