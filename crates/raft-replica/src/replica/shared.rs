@@ -47,6 +47,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// After this long without input, the log store and the state machine do background work.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
+/// How long committed entries may wait for the apply worker while no caller waits for them.
+const APPLY_INTERVAL: Duration = Duration::from_millis(1);
+
 /// Sends the response to the caller of a request.
 type Caller<R> = (oneshot::Sender<Result<Done<R>, RequestError>>, Option<Guard>);
 
@@ -152,6 +155,8 @@ pub struct Shared<R> {
     /// The message of a panic in the Raft worker.
     pub panicked: OnceLock<String>,
     threads: [OnceLock<Thread>; Worker::ALL.len()],
+    /// The apply worker's thread will wake by itself within [`APPLY_INTERVAL`].
+    is_apply_scheduled: AtomicBool,
     is_stopping: AtomicBool,
     transport: OnceLock<Arc<dyn Transport>>,
     observer: Arc<dyn Observer>,
@@ -181,6 +186,7 @@ impl<R> Shared<R> {
             stop_reason: OnceLock::new(),
             panicked: OnceLock::new(),
             threads: Default::default(),
+            is_apply_scheduled: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             transport: OnceLock::new(),
             tracer: observer.wants_spans().then(Mutex::default),
@@ -410,7 +416,7 @@ impl<R> Shared<R> {
             output.route(&mut lock(&self.inboxes));
         }
         for worker in [Worker::Log, Worker::Apply, Worker::Fetch, Worker::Snapshot] {
-            if is_urgent[worker as usize] {
+            if is_urgent[worker as usize] && !(worker == Worker::Apply && self.can_apply_wait()) {
                 self.wake(worker);
             }
         }
@@ -420,6 +426,11 @@ impl<R> Shared<R> {
         if is_urgent[Worker::Raft as usize] {
             self.run_raft();
         }
+    }
+
+    /// Whether input for the apply worker can wait for its next scheduled run.
+    fn can_apply_wait(&self) -> bool {
+        self.is_apply_scheduled.load(Ordering::SeqCst) && self.pending_calls() == 0
     }
 
     fn send(&self, outgoing: &mut Outgoing<R>) {
@@ -476,6 +487,31 @@ pub struct WorkerThread<R> {
     buffers: Buffers<R>,
     /// When one of `workers` last had work.
     last_work: Instant,
+    apply_schedule: ApplySchedule,
+}
+
+/// Batches the entries that no caller of this node waits for, which is usual on a follower.
+///
+/// Waking a thread for a small entry costs more than applying it. So while two or more tasks arrive
+/// per [`APPLY_INTERVAL`], the apply worker runs once per interval. A caller still wakes it at once.
+#[derive(Default)]
+struct ApplySchedule {
+    last_run: Option<Instant>,
+    next_run: Option<Instant>,
+}
+
+impl ApplySchedule {
+    /// Records a run that has performed this many tasks.
+    fn ran(&mut self, now: Instant, tasks: usize, has_responded: bool) {
+        let since_last = self.last_run.replace(now).map_or(Duration::MAX, |last| now - last);
+        let is_busy = since_last <= APPLY_INTERVAL.mul_f64(tasks as f64 / 2.0);
+        self.next_run = (is_busy && !has_responded).then(|| now + APPLY_INTERVAL);
+    }
+
+    /// The time until the next scheduled run, if there is one.
+    fn left(&self, now: Instant) -> Option<Duration> {
+        self.next_run?.checked_duration_since(now)
+    }
 }
 
 /// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
@@ -499,6 +535,7 @@ impl<R: Send + 'static> WorkerThread<R> {
             workers: workers.extract_if(.., |(name, _)| names.contains(name)).collect(),
             buffers: Buffers::new(),
             last_work: Instant::now(),
+            apply_schedule: ApplySchedule::default(),
         };
         let label: Vec<_> = names.iter().map(|name| format!("{name:?}").to_lowercase()).collect();
         let names = names.to_vec();
@@ -533,11 +570,18 @@ impl<R> WorkerThread<R> {
             if is_stopping && !matches!(name, Worker::Log | Worker::Apply) {
                 continue;
             }
+            let (mut tasks, mut has_responded) = (0, false);
             if self.shared.run(*name, &mut self.buffers, |now, inboxes, output| {
-                worker.run_if_ready(now, inboxes, output)
+                tasks = inboxes.apply.items.len();
+                let result = worker.run_if_ready(now, inboxes, output);
+                has_responded = !output.outgoing.responses.is_empty();
+                result
             })? {
                 had_work = true;
                 self.last_work = Instant::now();
+                if *name == Worker::Apply {
+                    self.apply_schedule.ran(self.last_work, tasks, has_responded);
+                }
             }
         }
         Ok(had_work)
@@ -558,9 +602,15 @@ impl<R> WorkerThread<R> {
             }
             timeout = Some(timeout.map_or(left, |timeout| timeout.min(left)));
         }
-        match timeout {
-            Some(timeout) => thread::park_timeout(timeout),
-            None => thread::park(),
+        match (timeout, self.apply_schedule.left(Instant::now())) {
+            (_, Some(left)) => {
+                self.shared.is_apply_scheduled.store(true, Ordering::SeqCst);
+                thread::park_timeout(timeout.map_or(left, |timeout| timeout.min(left)));
+                // The inbox is read after this, so it has all input for which a wake-up was skipped.
+                self.shared.is_apply_scheduled.store(false, Ordering::SeqCst);
+            }
+            (Some(timeout), None) => thread::park_timeout(timeout),
+            (None, None) => thread::park(),
         }
         Ok(())
     }
@@ -611,4 +661,26 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "a worker panicked".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frequent_entries_without_callers_are_batched() {
+        let (mut schedule, mut now) = (ApplySchedule::default(), Instant::now());
+        let mut is_scheduled_after = |micros, tasks, has_responded| {
+            now += Duration::from_micros(micros);
+            schedule.ran(now, tasks, has_responded);
+            assert_eq!(schedule.left(now + 2 * APPLY_INTERVAL), None, "an idle thread sleeps");
+            schedule.left(now) == Some(APPLY_INTERVAL)
+        };
+        assert!(!is_scheduled_after(0, 1, false), "the first run");
+        assert!(!is_scheduled_after(900, 1, false));
+        assert!(is_scheduled_after(100, 1, false));
+        assert!(is_scheduled_after(1100, 10, false));
+        assert!(!is_scheduled_after(1100, 1, false));
+        assert!(!is_scheduled_after(100, 1, true));
+    }
 }
