@@ -32,6 +32,7 @@ use raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
 
+use crate::report::catch_panic;
 use crate::rng::Rng;
 
 const NODES: usize = 3;
@@ -64,7 +65,7 @@ impl ExactlyOnceArgs {
     pub fn run(&self, out: &mut impl Write) -> io::Result<bool> {
         let mut counts = Counts::default();
         for seed in (self.first_seed..).take(self.seeds as usize) {
-            if let Err(failure) = run(seed, &mut counts) {
+            if let Err(failure) = catch_panic(|| run(seed, &mut counts)).and_then(|result| result) {
                 writeln!(out, "seed {seed} failed: {failure}")?;
                 writeln!(out, "  replay it with: sim exactly-once --first-seed {seed} --seeds 1")?;
                 return Ok(false);
@@ -386,6 +387,8 @@ impl World<'_> {
     ) -> Result<(), String> {
         let mut call =
             self.nodes[number].calls.remove(&response.call).expect("the call is pending");
+        // Once the faults have ended, every write must get its outcome.
+        let may_give_up = self.now < Time(0).after(CHAOS);
         let is_finished = match response.result {
             Ok(Done::Written { reply: Outcome::Applied(replies), .. }) => {
                 self.counts.applied += 1;
@@ -403,10 +406,10 @@ impl World<'_> {
             }
             Err(RequestError::Unknown(_)) => {
                 call.write.set_in_doubt();
-                self.rng.one_in(20)
+                may_give_up && self.rng.one_in(20)
             }
             Ok(Done::Written { reply: Outcome::Expired, .. }) | Err(RequestError::NotDone(_)) => {
-                let gives_up = self.rng.one_in(50);
+                let gives_up = may_give_up && self.rng.one_in(50);
                 if gives_up && !call.write.is_in_doubt() {
                     self.not_done.insert(call.command);
                 }
