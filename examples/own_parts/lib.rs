@@ -19,9 +19,8 @@ pub use counters::{Counters, CountersReader};
 pub use file_log::FileLog;
 pub use replaced_file::ReplacedFile;
 
-/// Compiles the Rust blocks of the repository's README and tutorials as doc tests.
+/// Compiles the Rust blocks of the repository's README and of the embedding tutorial as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/tutorials/embedding.md")]
-#[doc = include_str!("../../docs/tutorials/state-machine.md")]
 struct Documents;

@@ -4,29 +4,15 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn a_counter_keeps_its_value_over_a_restart() {
-    let directory = tempfile::tempdir().expect("create temp dir");
-    for expected in [[5, 5, 6], [11, 11, 12]] {
-        let lines = run_in(directory.path(), env!("CARGO_BIN_EXE_counter"));
-        let [written, read, without] = expected;
-        let written = format!("written on a: {written}");
-        assert_eq!(
-            lines,
-            [written, format!("read on b: {read}"), format!("written without a: {without}")]
-        );
-    }
+fn the_state_machine_tutorial_works() {
+    let page = include_str!("../../../docs/tutorials/state-machine.md");
+    follow(page, include_str!("../../counter.rs"), env!("CARGO_BIN_EXE_counter"));
 }
 
 #[test]
-fn the_example_embed_works() {
-    let lines = run(env!("CARGO_BIN_EXE_embed"));
-    let expected = [
-        "revision 2: green",
-        "colour/leaf = green",
-        "colour/sky = blue",
-        "the node ended: stopped",
-    ];
-    assert_eq!(lines, expected);
+fn the_embedding_tutorial_works() {
+    let page = include_str!("../../../docs/tutorials/embedding.md");
+    follow(page, include_str!("../../embed.rs"), env!("CARGO_BIN_EXE_embed"));
 }
 
 #[test]
@@ -44,6 +30,16 @@ fn the_custom_parts_keep_their_data_over_a_restart() {
     assert!(lines.contains(&"run 1 begins with 0 visits".to_owned()), "{lines:?}");
     assert!(lines.contains(&"run 2 begins with 3 visits".to_owned()), "{lines:?}");
     assert_eq!(lines.last().map(String::as_str), Some("run 2 ended: stopped"));
+}
+
+/// Checks that a tutorial shows this program, and what it prints in two runs.
+fn follow(page: &str, source: &str, program: &str) {
+    let blocks = |language| page.split("```").filter_map(move |it: &str| it.strip_prefix(language));
+    let (_header, code) = source.split_once("\n\n").expect("the file begins with a comment");
+    assert_eq!(blocks("rust,no_run\n").next(), Some(code));
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let printed = [(); 2].map(|()| run_in(directory.path(), program).join("\n") + "\n");
+    assert_eq!(blocks("text\n").collect::<Vec<_>>(), printed);
 }
 
 fn run(program: &str) -> Vec<String> {
