@@ -86,7 +86,7 @@ pub enum Bug {
     /// Nodes campaign without a pre-vote, and do not reject votes because of a healthy leader.
     IgnoresHealthyLeader,
     /// Entries of earlier terms are committed by counting (Raft paper, figure 8;
-    /// CCF#4472, CCF#4485).
+    /// async-raft#108, PySyncObj#169).
     CommitsOlderTerms,
     /// One follower is enough to confirm the leadership for reads.
     OneConfirmsReads,
