@@ -45,6 +45,23 @@ for (const lesson of LESSONS) {
   });
 }
 
+test("only the run with the rule explains why Figure 8's entry is not committed", async ({
+  page,
+}, info) => {
+  await open(page, info.outputPath("figure-8.html"), "course", info.outputPath());
+  for (const run of ["With the rule", "Without the rule"]) {
+    await page.getByRole("button", { name: run }).click();
+    await page.getByRole("slider").fill("0");
+    await page.getByRole("slider").blur();
+    let story = "";
+    while (await page.getByRole("button", { name: "Forward" }).isEnabled()) {
+      await page.keyboard.press("ArrowRight");
+      story += await page.getByRole("status").innerText();
+    }
+    expect(story.includes("so it is not committed"), run).toBe(run === "With the rule");
+  }
+});
+
 test("a failing seed leads to its violation", async ({ page }, info) => {
   const file = info.outputPath("seed.html");
   const bug = ["--short", "--mutation", "responds-before-sync"];
@@ -53,7 +70,7 @@ test("a failing seed leads to its violation", async ({ page }, info) => {
   await expect(page.getByRole("status")).toContainText("Violation");
   await page.keyboard.press("ArrowLeft");
   await expect(page.getByRole("status")).not.toContainText("Violation");
-  await expect(page.getByRole("rowheader").first()).toContainText("term");
+  await expect(page.getByRole("rowheader").first()).toContainText(/committed [1-9]/);
 });
 
 test("a counterexample of the model checker leads to its violation", async ({ page }, info) => {

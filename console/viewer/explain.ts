@@ -1,6 +1,6 @@
 // One sentence for each step, with its source in the paper and in the code.
 
-import type { NodeView, Step } from "./run";
+import { type NodeView, type Run, matched } from "./run";
 
 export interface Explanation {
   sentence: string;
@@ -38,7 +38,7 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
       (index === "0" ? "is empty" : `ends at index ${index} in term ${last}`),
     ELECTION,
   ],
-  [/ VoteReply .*false/, "no vote", () => "a refusal to vote", ELECTION],
+  [/ VoteReply .*false/, "no vote", () => "a no to the request for a vote", ELECTION],
   [/term (\d+) VoteReply/, "vote", ([term]) => `a vote for term ${term}`, ELECTION],
   [
     / Append .*commit=(\d+) \[\]/,
@@ -96,7 +96,8 @@ export function describeMessage(text: string) {
   return { label: "message", content: "a message", source: {} };
 }
 
-export function explain({ node, what, text }: Step): Explanation {
+export function explain(run: Run, at: number): Explanation {
+  const { node, what, text } = run.steps[at];
   const [, peer, message] = /^(?:from|to) (\w+): (.*)/s.exec(text) ?? [];
   const { content, source } = describeMessage(message ?? "");
   const sentences: Record<string, [string, Source?]> = {
@@ -120,17 +121,24 @@ export function explain({ node, what, text }: Step): Explanation {
     broken: [`${node} learns that its ${text} is broken.`, REPLICATE],
     fault: [`Fault: ${text}.`, FAULT],
     triggered: [`Fault at ${node}: ${text}.`, FAULT],
-    healed: ["All nodes can reach each other again."],
+    "disk-lost": [`The disk of ${node} is of no use any more: ${text}.`, FAULT],
+    healed: [text ? `The network has ${text}.` : "All nodes can reach each other again."],
+    work: [`${node} handles what it has received from its peers, clients or disk.`, CLIENT],
     chapter: [text],
     step: [text],
     violation: [text],
   };
+  if (run.actor(at)?.fault === "down") {
+    sentences.receive = [`${node} is down, so a message from ${peer} is lost.`, FAULT];
+    sentences.response = [`${node} is down, so a client's request ends: ${text}.`, FAULT];
+  }
   const [sentence, where] = sentences[what] ?? [`${node ?? "The cluster"}, ${what}: ${text}.`];
-  return { sentence, ...where };
+  return { sentence: `${sentence} ${consequences(run, at)}`, ...where };
 }
 
 /** What a step has changed on its node, as further sentences. */
-export function consequences(step: Step, before?: NodeView, after?: NodeView): string {
+function consequences(run: Run, at: number): string {
+  const [step, before, after] = [run.steps[at], run.actor(at, at - 1), run.actor(at)];
   if (!before || !after || step.what === "crash") return "";
   const said = [];
   if (after.role !== before.role || after.term !== before.term) {
@@ -139,26 +147,35 @@ export function consequences(step: Step, before?: NodeView, after?: NodeView): s
   const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
   if (term && step.sent?.some(([, , , reply]) => /VoteReply granted=false/.test(reply))) {
     const [ownIndex, ownTerm] = [before.first + before.log.length - 1, before.log.at(-1)?.[0] ?? 0];
-    if (+term === before.term && before.vote) said.push("It refuses: it has voted in this term.");
+    if (+term === before.term && before.vote)
+      said.push("It rejects the request: it has voted in this term.");
     else if ((ownTerm - +last || ownIndex - +index) > 0)
-      said.push("It refuses: its own log is ahead.");
+      said.push("It rejects the request: its own log is ahead.");
   }
   const termAt = (view: NodeView, at: number) => view.log[at - view.first]?.[0];
   const replaced = before.log.findIndex(
     ([was], at) => (termAt(after, before.first + at) ?? was) !== was,
   );
   if (replaced >= 0) said.push(`It replaces its entries from index ${before.first + replaced} on.`);
-  const matched = Number(/AppendAccepted matched=(\d+)/.exec(step.text)?.[1]);
-  const stored = termAt(after, matched);
+  const end = (view: NodeView) => view.first + view.log.length - 1;
+  if (step.what === "work") {
+    if (end(after) > end(before)) said.push(`It appends entries up to index ${end(after)}.`);
+    if (after.synced > before.synced) said.push(`Its log is synced up to index ${after.synced}.`);
+    if (after.applied > before.applied) said.push(`It has applied up to index ${after.applied}.`);
+  }
+  const stored = termAt(after, matched(step));
+  // In a run with a clock, a node handles a message in a later step.
+  const isHandled = step.what === "receive" && step.us === null;
   if (after.commit > before.commit) {
-    said.push(`It takes the log as committed up to index ${after.commit}.`);
+    said.push(`It considers the log committed up to index ${after.commit}.`);
   } else if (
-    step.what === "receive" &&
+    isHandled &&
     after.role === "leader" &&
-    matched > after.commit &&
-    stored < after.term
+    matched(step) > after.commit &&
+    stored < after.term &&
+    run.isOnMajority(at, matched(step))
   ) {
-    said.push(`That entry is from term ${stored}, not from its own, so it does not commit it.`);
+    said.push(`A majority has that entry, but it is from term ${stored}, so it is not committed.`);
   }
   return said.join(" ");
 }

@@ -2,7 +2,7 @@
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { consequences, describeMessage, explain } from "./explain";
+import { describeMessage, explain } from "./explain";
 import { type Mark, type Message, type NodeView, type Recording, Run, type Step } from "./run";
 
 const SOURCE = "https://github.com/balsa-kv/balsa/blob/main/crates/";
@@ -53,9 +53,8 @@ function Viewer() {
     );
   };
 
-  const [nodes, { sentence, section, code }] = [run.nodes(at), explain(step)];
+  const [nodes, { sentence, section, code }] = [run.nodes(at), explain(run, at)];
   const [chapter] = run.recent("chapter", at, 1);
-  const own = (nodes: Nodes) => nodes.find(([name]) => name === step.node)?.[1];
   const hasClock = step.us !== null;
   return (
     <main>
@@ -78,7 +77,7 @@ function Viewer() {
       </div>
       <p class={step.what === "violation" ? "step violation" : "step"} role="status">
         {step.what === "violation" && <strong>Violation. </strong>}
-        {sentence} {consequences(step, own(run.nodes(at - 1)), own(nodes))}
+        {sentence}
         <small>
           {section}{" "}
           {code && (
@@ -163,6 +162,8 @@ function Network(props: { nodes: Nodes; messages: Message[]; at: number; step: S
       return [name, [128 * Math.sin(angle), -118 * Math.cos(angle)]];
     }),
   );
+  const isDown = props.nodes.some(([name, it]) => name === props.step.node && it.fault === "down");
+  const arriving = props.step.what === "receive" && !isDown ? props.step.ended?.[0] : undefined;
   const links = Map.groupBy(props.messages, ({ from, to }) => `${from} ${to}`);
   const link = (messages: Message[]) => {
     const [start, end] = [place.get(messages[0].from), place.get(messages[0].to)];
@@ -180,7 +181,7 @@ function Network(props: { nodes: Nodes; messages: Message[]; at: number; step: S
         <path d={`M${point(34)}L${point(length - 38)}`} marker-end="url(#arrow)" />
         {messages.slice(0, MESSAGES_PER_LINK).map((message, number) => {
           const ends = message.ended === props.at;
-          const outcome = !ends ? "" : props.step.what === "receive" ? "arrives" : "lost";
+          const outcome = !ends ? "" : message.id === arriving ? "arrives" : "lost";
           const [x, y] = point(length * (outcome === "arrives" ? 0.62 : 0.5), 24);
           return (
             <text x={x} y={y + 4 + 13 * number} class={`message ${outcome}`}>
@@ -246,10 +247,16 @@ function Logs({ nodes, now }: { nodes: Nodes; now: number | null }) {
               <b>{name}</b> term {node.term}
               <small>
                 {node.vote ? `voted for ${node.vote}` : "no vote"}
-                {now !== null && `, last ${node.first + node.log.length - 1}`}
                 {node.timer_us !== null &&
                   `, timer ${Math.max(0, Math.round((node.timer_us - now!) / 1000))} ms`}
               </small>
+              {now !== null && (
+                <small>
+                  last {node.first + node.log.length - 1}, synced {node.synced}
+                  <br />
+                  committed {node.commit}, applied {node.applied}
+                </small>
+              )}
             </th>
             {indexes.map((index) => (
               <td>{cell(node, index)}</td>

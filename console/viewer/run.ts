@@ -47,7 +47,7 @@ export interface Message {
 /** The simulator does not report every loss, so a message that never arrives is shown this long. */
 const UNDELIVERED_US = 200_000;
 
-const FAULTS = ["fault", "triggered", "crash", "died", "healed"];
+const FAULTS = ["fault", "triggered", "crash", "died", "disk-lost", "healed"];
 
 /** The kinds of steps that one can jump to. */
 export const MARKS = {
@@ -59,6 +59,9 @@ export const MARKS = {
   client: (step: Step) => ["request", "response", "operator"].includes(step.what),
 };
 export type Mark = keyof typeof MARKS;
+
+/** The index that a step's message confirms, or NaN. */
+export const matched = (step: Step) => Number(/AppendAccepted matched=(\d+)/.exec(step.text)?.[1]);
 
 /** Indexes a recording, so that any step can be shown at once. */
 export class Run {
@@ -99,6 +102,11 @@ export class Run {
     return nodes.sort(([a], [b]) => a.length - b.length || a.localeCompare(b));
   }
 
+  /** The node that takes the step `at`, as it is after the step `after`. */
+  actor(at: number, after = at): NodeView | undefined {
+    return this.nodes(after).find(([name]) => name === this.steps[at].node)?.[1];
+  }
+
   /** The messages in the network after a step, and the one that arrives in it. */
   inFlight(at: number): Message[] {
     const now = this.steps[at].us ?? 0;
@@ -107,6 +115,17 @@ export class Run {
     return this.messages.filter(
       (it) => it.sent <= at && (it.ended === undefined ? isRecent(it) : it.ended >= at),
     );
+  }
+
+  /** Whether a majority has confirmed an index to the leader that receives in this step. */
+  isOnMajority(at: number, index: number): boolean {
+    const { node, text } = this.steps[at];
+    const term = /term \d+ /.exec(text)?.[0] ?? "";
+    const confirms = (it: Step) =>
+      it.what === "receive" && it.node === node && it.text.includes(term) && matched(it) >= index;
+    const steps = this.steps.slice(0, at + 1).filter(confirms);
+    const followers = new Set(steps.map((it) => it.text.split(":")[0]));
+    return (followers.size + 1) * 2 > this.nodes(at).length;
   }
 
   /** The last steps of a kind, up to and including `at`. */

@@ -6,7 +6,7 @@ use crate::effect::RoleName;
 use crate::membership::Membership;
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{HardState, Index, NodeId, Position};
+use crate::types::{HardState, Index, NodeId, Position, Term};
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -73,6 +73,12 @@ pub enum PeerState {
 }
 
 impl Raft {
+    /// The term of the entry at this index of the log, durable or not. `None` if the log has no such
+    /// entry.
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.log.summary().term_at(index)
+    }
+
     /// The status of this node.
     pub fn status(&self) -> Status {
         let summary = self.log.summary();

@@ -1,6 +1,6 @@
 //! A single-threaded driver that owns all workers and their inboxes.
 
-use raft_core::{Index, Status, Time, WriteOp};
+use raft_core::{Index, Status, Term, Time, WriteOp};
 use raft_net::TransportEvent;
 use raft_storage::RawStateMachine;
 
@@ -185,6 +185,11 @@ impl<S: RawStateMachine> Driver<S> {
     /// A copy of the core's status.
     pub fn status(&self) -> Status {
         self.workers.raft.status()
+    }
+
+    /// See [`raft_core::Raft::term_at`].
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.workers.raft.term_at(index)
     }
 
     /// Updates a copy that [`Driver::status`] returned. Returns whether anything changed.

@@ -117,6 +117,11 @@ impl RaftWorker {
         self.raft.status()
     }
 
+    /// See [`Raft::term_at`].
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.raft.term_at(index)
+    }
+
     /// Updates a copy that [`RaftWorker::status`] returned. Returns whether anything changed.
     pub fn refresh(&self, status: &mut Status) -> bool {
         self.raft.refresh(status)

@@ -310,8 +310,8 @@ impl ReplayArgs {
             recording.step(Some(report.ended), None, "violation", &failure.to_string());
         }
         let title = format!("sim replay {}{}", self.seed, options.flags());
-        recording::write_page(path, &title, &[recording])?;
         print_failure(&report, &options, out)?;
+        recording::write_page(path, &title, &[recording])?;
         writeln!(out, "wrote {}", path.display())?;
         Ok(report.failure.is_none())
     }
@@ -319,6 +319,7 @@ impl ReplayArgs {
     fn run(&self, out: &mut impl Write) -> io::Result<bool> {
         let options = self.shared.options();
         let until = self.until.map_or(Time::NEVER, |seconds| Time((seconds * 1e6) as u64));
+        self.shared.warn_of_missing_faults(self.seed);
         if let Some(path) = &self.html {
             return self.write_page(path, until, out);
         }
@@ -335,7 +336,6 @@ impl ReplayArgs {
                 *first_error.borrow_mut() = Some(error);
             }
         });
-        self.shared.warn_of_missing_faults(self.seed);
         let report = world::run(self.seed, &options, trace);
         if let Some(error) = write_error.take() {
             return Err(error);

@@ -3,7 +3,7 @@
 //! A recording is a list of steps. Each step holds only what it changes: the new state of some
 //! nodes, and the messages that enter or leave the network. `console/viewer/run.ts` has the format.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 
@@ -33,14 +33,15 @@ pub struct Recording {
     steps: VecDeque<Step>,
     #[serde(skip)]
     current: BTreeMap<NodeId, NodeView>,
-    /// The ids of the messages in flight, oldest first.
+    /// The ids of the messages in flight, oldest first, including those whose loss is not reported.
     #[serde(skip)]
-    in_flight: BTreeMap<(NodeId, NodeId, String), VecDeque<u64>>,
+    in_flight: BTreeMap<(NodeId, NodeId, String), Vec<u64>>,
     #[serde(skip)]
     messages: u64,
-    /// The nodes that have had a line in the trace since [`Recording::take_touched`].
+    /// The nodes that have had a line in the simulator's current event, each with the number of its
+    /// first step in that event.
     #[serde(skip)]
-    touched: BTreeSet<NodeId>,
+    touched: BTreeMap<NodeId, Option<u64>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -119,25 +120,10 @@ impl Recording {
         }
     }
 
-    /// Marks a node as down. It keeps the state that it had last.
-    pub fn set_down(&mut self, id: NodeId) {
-        let last = self.current.get(&id).cloned().unwrap_or_default();
-        self.set_node(id, NodeView { fault: Some("down"), timer_us: None, ..last });
-    }
-
-    /// Hides the nodes that have left the cluster for good. Their views have no role.
-    pub fn retain_nodes(&mut self, exists: impl Fn(NodeId) -> bool) {
-        let gone: Vec<_> = self.current.keys().copied().filter(|id| !exists(*id)).collect();
-        for id in gone {
-            self.set_node(id, NodeView::default());
-            self.current.remove(&id);
-        }
-    }
-
     /// Adds a message to the network.
     pub fn send(&mut self, from: NodeId, to: NodeId, text: &str) {
         self.messages += 1;
-        self.in_flight.entry((from, to, text.to_owned())).or_default().push_back(self.messages);
+        self.in_flight.entry((from, to, text.to_owned())).or_default().push(self.messages);
         if let Some(step) = self.steps.back_mut() {
             step.sent.push((self.messages, from.to_string(), to.to_string(), text.to_owned()));
         }
@@ -147,7 +133,8 @@ impl Recording {
     pub fn end(&mut self, from: NodeId, to: NodeId, text: &str) {
         let key = (from, to, text.to_owned());
         let Some(ids) = self.in_flight.get_mut(&key) else { return };
-        let id = ids.pop_front();
+        // An older message with the same text may have been lost unnoticed.
+        let id = ids.pop();
         if ids.is_empty() {
             self.in_flight.remove(&key);
         }
@@ -170,8 +157,13 @@ impl Recording {
 
     /// Adds a line of the simulator's trace.
     pub fn add_line(&mut self, line: &Line<'_>) {
-        self.touched.extend(line.node);
-        if matches!(line.what, "run" | "done") {
+        let is_step = !matches!(line.what, "run" | "done");
+        let number = is_step.then_some(self.omitted + self.steps.len() as u64);
+        if let Some(node) = line.node {
+            let first = self.touched.entry(node).or_default();
+            *first = first.or(number);
+        }
+        if !is_step {
             return;
         }
         let text: String = line.text.chars().take(MAX_TEXT_CHARS).collect();
@@ -190,9 +182,48 @@ impl Recording {
         }
     }
 
-    /// The nodes whose state may have changed since the last call.
-    pub fn take_touched(&mut self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.touched)
+    /// Ends an event of the simulator, and records how it has changed the nodes.
+    ///
+    /// `faults` has all nodes, each with the fault that affects it now. `view` returns the state of a
+    /// node unless it is down.
+    pub fn end_event(
+        &mut self,
+        now: Time,
+        faults: &BTreeMap<NodeId, Option<&'static str>>,
+        view: impl Fn(NodeId) -> Option<NodeView>,
+    ) {
+        let gone: Vec<_> =
+            self.current.keys().copied().filter(|id| !faults.contains_key(id)).collect();
+        for id in gone {
+            // The viewer hides a node without a role.
+            self.set_node(id, NodeView::default());
+            self.current.remove(&id);
+        }
+        let touched = std::mem::take(&mut self.touched);
+        for (&id, &fault) in faults {
+            let last = self.current.get(&id);
+            if !touched.contains_key(&id) && last.is_some_and(|last| last.fault == fault) {
+                continue;
+            }
+            let last = last.cloned().unwrap_or_default();
+            let view = view(id).unwrap_or_else(|| NodeView { timer_us: None, ..last.clone() });
+            let is_changed =
+                NodeView { timer_us: last.timer_us, fault: last.fault, ..view.clone() } != last;
+            let view = NodeView { fault, ..view };
+            let first =
+                touched.get(&id).copied().flatten().and_then(|it| it.checked_sub(self.omitted));
+            match first {
+                // The node's state changes before it sends or responds.
+                Some(first) if view != last => {
+                    self.steps[first as usize].nodes.insert(id.to_string(), view.clone());
+                    self.current.insert(id, view);
+                    continue;
+                }
+                None if is_changed => self.step(Some(now), Some(id), "work", ""),
+                _ => {}
+            }
+            self.set_node(id, view);
+        }
     }
 
     fn omit_first_step(&mut self) {
@@ -205,7 +236,7 @@ impl Recording {
 ///
 /// # Errors
 ///
-/// If the viewer was not built, or the file cannot be written.
+/// If a run has no steps, the viewer was not built, or the file cannot be written.
 pub fn write_page(path: &Path, title: &str, runs: &[Recording]) -> io::Result<()> {
     #[derive(Serialize)]
     struct Page<'a> {
@@ -213,6 +244,9 @@ pub fn write_page(path: &Path, title: &str, runs: &[Recording]) -> io::Result<()
         runs: &'a [Recording],
     }
 
+    if runs.iter().any(|run| run.steps.is_empty()) {
+        return Err(io::Error::other("the run has no steps to show"));
+    }
     let viewer = std::fs::read_to_string(VIEWER).map_err(|error| {
         io::Error::other(format!("cannot read the viewer ({error}): run `make console`"))
     })?;

@@ -3,7 +3,7 @@
 //! Two runs with the same hash took the same steps, which is how determinism is tested. The text is
 //! formatted only for a replay.
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::fmt::{self, Display, Write};
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
@@ -74,7 +74,8 @@ pub struct Trace {
     lines: u64,
     /// Receives the lines, if text output is enabled.
     sink: Option<LineSink>,
-    recording: Option<Rc<RefCell<Recording>>>,
+    /// Receives the lines up to this time.
+    recording: Option<(Rc<RefCell<Recording>>, Time)>,
 }
 
 impl Trace {
@@ -90,18 +91,13 @@ impl Trace {
 
     /// A trace that adds its lines up to `until`, and the nodes' states, to a recording.
     pub fn record_to(recording: &Rc<RefCell<Recording>>, until: Time) -> Trace {
-        let target = Rc::clone(recording);
-        let sink = move |line: &Line<'_>| {
-            if line.at <= until {
-                target.borrow_mut().add_line(line);
-            }
-        };
-        Trace { recording: Some(Rc::clone(recording)), ..Trace::to(sink) }
+        Trace { recording: Some((Rc::clone(recording), until)), ..Trace::silent() }
     }
 
-    /// The recording of [`Trace::record_to`].
-    pub fn recording(&self) -> Option<&RefCell<Recording>> {
-        self.recording.as_deref()
+    /// The recording of [`Trace::record_to`], unless it has ended before `now`.
+    pub fn recording(&self, now: Time) -> Option<RefMut<'_, Recording>> {
+        let (recording, until) = self.recording.as_ref()?;
+        (now <= *until).then(|| recording.borrow_mut())
     }
 
     /// Records a step of a node, or of the whole cluster if `node` is `None`. `what` names the kind
@@ -143,6 +139,8 @@ impl Trace {
         self.lines += 1;
         if let Some(sink) = &mut self.sink {
             sink(&Line { number: self.lines, at, node, what, text: &text() });
+        } else if let Some(mut recording) = self.recording(at) {
+            recording.add_line(&Line { number: self.lines, at, node, what, text: &text() });
         }
     }
 

@@ -270,8 +270,14 @@ impl Model {
             .map_or_else(|violation| vec![violation.to_string()], |reaction| reaction.transcript)
     }
 
-    /// Records a step and its effects. It may be the one that violates a property.
-    pub fn record_step(&self, state: &State, step: Step, recording: &mut Recording) {
+    /// Records a step and its effects. `reached` is `None` if the step violates a property.
+    pub fn record_step(
+        &self,
+        state: &State,
+        step: Step,
+        reached: Option<&State>,
+        recording: &mut Recording,
+    ) {
         let (position, event) = self.node_event(state, step);
         let id = id_of(position);
         match (&event, step) {
@@ -287,7 +293,21 @@ impl Model {
         let reaction = self.node(state, position).react(&self.setups[position], &event, false);
         let Ok(Reaction { node, packets, .. }) = reaction else { return };
         recording.set_node(id, node.view());
-        packets.iter().for_each(|packet| recording.send(id, packet.to(), &packet.to_string()));
+        let Some(reached) = reached else {
+            return packets.iter().for_each(|it| recording.send(id, it.to(), &it.to_string()));
+        };
+        // The model merges equal packets, drops useless ones, and may keep a delivered one.
+        let mut before = state.packets.clone();
+        if let Step::Deliver { position } = step {
+            before.remove(position);
+        }
+        let packet = |number: &u32| self.packets.get(*number);
+        for dropped in before.iter().filter(|it| !reached.packets.contains(it)).map(packet) {
+            recording.end(dropped.from(), dropped.to(), &dropped.to_string());
+        }
+        for sent in reached.packets.iter().filter(|it| !before.contains(it)).map(packet) {
+            recording.send(sent.from(), sent.to(), &sent.to_string());
+        }
     }
 
     /// Charges a step to the budget. Returns the node that takes the step.

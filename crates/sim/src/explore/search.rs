@@ -165,11 +165,10 @@ impl Search {
             self.model.steps(&state, &mut steps);
             let step = steps[choice as usize];
             path.push((step, self.model.transcript(&state, step)));
-            self.model.record_step(&state, step, &mut recording);
-            match self.model.apply(&state, step) {
-                Ok(Some(reached)) => state = reached,
-                Ok(None) | Err(_) => break,
-            }
+            let reached = self.model.apply(&state, step).ok().flatten();
+            self.model.record_step(&state, step, reached.as_ref(), &mut recording);
+            let Some(reached) = reached else { break };
+            state = reached;
         }
         Counterexample::new(violation, path, recording)
     }

@@ -268,6 +268,7 @@ impl World {
             return;
         }
         for &id in nodes {
+            self.record_healing(format_args!("the links of {id}"));
             for other in self.other_nodes(id) {
                 self.network.heal_link(id, other);
                 self.network.heal_link(other, id);
@@ -280,6 +281,7 @@ impl World {
     /// Heals the link from one node to another. See [`World::heal_nodes`].
     pub(super) fn heal_link(&mut self, from: NodeId, to: NodeId) {
         if self.phase == Phase::Chaos {
+            self.record_healing(format_args!("the link from {from} to {to}"));
             self.network.heal_link(from, to);
             self.probe(from, to);
         }

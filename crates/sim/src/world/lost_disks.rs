@@ -67,7 +67,7 @@ impl World {
     /// Handles a node that correctly refused to start on a corrupt disk. The operator will replace
     /// it.
     pub(super) fn handle_rejected_start(&mut self, id: NodeId, error: &str) {
-        self.trace_node(id, "lost", error);
+        self.trace_node(id, "disk-lost", error);
         self.counts.add(Counter::CorruptionRejected);
         self.mark_lost(id);
     }

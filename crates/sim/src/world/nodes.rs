@@ -180,7 +180,7 @@ impl World {
     /// Starts a node's process.
     pub(super) fn boot(&mut self, id: NodeId) -> Result<(), Failure> {
         if self.is_wiped(id) && self.is_known_to_peers(id) {
-            self.trace_node(id, "lost", "its peers know it with another storage id");
+            self.trace_node(id, "disk-lost", "its peers know it with another storage id");
             self.counts.add(Counter::WipedRejectedStart);
             self.restart_later(id);
             return Ok(());

@@ -1,33 +1,48 @@
 //! Shows the nodes' states to a [`Recording`](crate::recording::Recording).
 
-use raft_core::{Index, Time};
+use std::fmt::Display;
+
+use raft_core::{NodeId, Time};
 
 use super::World;
 use crate::recording::NodeView;
 
 impl World {
-    /// Records the nodes that the last event may have changed.
+    /// Records how the last event has changed the nodes.
     pub(super) fn record_nodes(&self) {
-        let Some(recording) = self.trace.recording() else { return };
-        let mut recording = recording.borrow_mut();
-        recording.retain_nodes(|id| self.nodes.contains_key(&id));
-        for id in recording.take_touched() {
-            let Some(node) = self.nodes.get(&id) else { continue };
-            let Some(process) = &node.process else {
-                recording.set_down(id);
-                continue;
-            };
-            let (status, disk) = (process.status(), self.checks.known().disks.get(&id));
-            // Only the last of the unsynced entries is visible from outside the core.
-            let term = |index: Index| {
-                let synced = disk.filter(|_| index <= status.durable);
-                synced.and_then(|disk| disk.log.term_at(index)).unwrap_or(status.last.term)
-            };
-            let mut view = NodeView::of(&status, |index| (term(index), String::new()));
-            let wakeup = Some(process.driver.next_wakeup()).filter(|at| *at != Time::NEVER);
-            view.timer_us = wakeup.map(|at| node.clock.true_time(at).0);
-            view.fault = (node.paused_until > self.now).then_some("paused");
-            recording.set_node(id, view);
+        let Some(mut recording) = self.trace.recording(self.now) else { return };
+        let faults = self.nodes.keys().map(|id| (*id, self.fault_of(*id))).collect();
+        recording.end_event(self.now, &faults, |id| self.view_of(id));
+    }
+
+    /// Records that links work again. The trace has no line for that.
+    pub(super) fn record_healing(&self, links: impl Display) {
+        if let Some(mut recording) = self.trace.recording(self.now) {
+            recording.step(Some(self.now), None, "healed", &format!("restored {links}"));
+        }
+    }
+
+    fn view_of(&self, id: NodeId) -> Option<NodeView> {
+        let node = &self.nodes[&id];
+        let driver = &node.process.as_ref()?.driver;
+        let entry =
+            |index| (driver.term_at(index).expect("the entry is in the log"), String::new());
+        let mut view = NodeView::of(&driver.status(), entry);
+        let wakeup = Some(driver.next_wakeup()).filter(|at| *at != Time::NEVER);
+        view.timer_us = wakeup.map(|at| node.clock.true_time(at).0);
+        Some(view)
+    }
+
+    /// A node counts as partitioned if it is cut off from at least half of all nodes.
+    fn fault_of(&self, id: NodeId) -> Option<&'static str> {
+        let node = &self.nodes[&id];
+        let cut = self.nodes.keys().filter(|other| !self.network.connects(id, **other));
+        if node.process.is_none() {
+            Some("down")
+        } else if node.paused_until > self.now {
+            Some("paused")
+        } else {
+            (cut.count() * 2 >= self.nodes.len()).then_some("partitioned")
         }
     }
 }

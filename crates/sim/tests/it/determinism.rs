@@ -2,6 +2,12 @@
 //! threads make no difference.
 
 use std::process::{Command, Output};
+use std::rc::Rc;
+use std::time::Duration;
+
+use raft_core::Time;
+use sim::options::Options;
+use sim::trace::Trace;
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sim"));
@@ -38,6 +44,13 @@ fn a_replay_in_another_environment_prints_the_same_history() {
         assert!(first.stdout.len() > 10_000, "a replay prints many steps");
         assert!(first.stdout == elsewhere.stdout, "two runs of {args:?} differ");
     }
+}
+
+#[test]
+fn recording_a_run_for_the_viewer_does_not_change_it() {
+    let options = Options::default().with_chaos(Duration::from_secs(20));
+    let hash = |trace| sim::world::run(7, &options, trace).trace_hash;
+    assert_eq!(hash(Trace::record_to(&Rc::default(), Time::NEVER)), hash(Trace::silent()));
 }
 
 #[test]
