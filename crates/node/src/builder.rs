@@ -295,8 +295,9 @@ impl NodeBuilder {
         self.replica.bootstrap()
     }
 
-    /// Starts the node. On return it runs, but there may be no leader yet;
-    /// [`Client::ready`](crate::Client::ready) waits for one.
+    /// Starts the node. On return it runs, but there may be no leader yet, and it may still be
+    /// replaying its log. Linearizable reads and writes wait for both. Before a watch or a
+    /// serializable read, call [`Client::ready`](crate::Client::ready).
     ///
     /// # Errors
     ///
