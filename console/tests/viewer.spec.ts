@@ -70,7 +70,7 @@ test("a failing seed leads to its violation", async ({ page }, info) => {
   await expect(page.getByRole("status")).toContainText("Violation");
   await page.keyboard.press("ArrowLeft");
   await expect(page.getByRole("status")).not.toContainText("Violation");
-  await expect(page.getByRole("rowheader").first()).toContainText(/committed [1-9]/);
+  await expect(page.getByRole("rowheader", { name: "voted for" })).toContainText("term 1");
 });
 
 test("a counterexample of the model checker leads to its violation", async ({ page }, info) => {

@@ -112,6 +112,7 @@ export function explain(run: Run, at: number): Explanation {
     operator: [`An operator's request: ${text}.`, MEMBERS],
     synced: [`The disk of ${node} has synced a write, which now survives a crash.`, DISK],
     apply: [`${node} applies the committed entries ${text} to its state.`, COMMIT],
+    hash: [`${node} hashes its state, to compare it with the other replicas.`],
     snapshot: [`${node} has written a snapshot of its state.`, SNAPSHOT],
     install: [`${node} replaces its state by the leader's snapshot.`, SNAPSHOT],
     purge: [`${node} deletes its log ${text}, which a snapshot covers.`, SNAPSHOT],
@@ -141,7 +142,7 @@ function consequences(run: Run, at: number): string {
   const [step, before, after] = [run.steps[at], run.actor(at, at - 1), run.actor(at)];
   if (!before || !after || step.what === "crash") return "";
   const said = [];
-  if (after.role !== before.role || after.term !== before.term) {
+  if (step.what !== "role" && (after.role !== before.role || after.term !== before.term)) {
     said.push(`It is now a ${after.role} in term ${after.term}.`);
   }
   const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
@@ -175,7 +176,9 @@ function consequences(run: Run, at: number): string {
     stored < after.term &&
     run.isOnMajority(at, matched(step))
   ) {
-    said.push(`A majority has that entry, but it is from term ${stored}, so it is not committed.`);
+    said.push(
+      `A majority has that entry, but it is from term ${stored}, so it is not committed yet.`,
+    );
   }
   return said.join(" ");
 }

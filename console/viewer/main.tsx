@@ -113,7 +113,7 @@ function Viewer() {
         </span>
       </nav>
       <div class="lists">
-        <section>
+        <section hidden={run.marks.client.length === 0}>
           <h2>Clients</h2>
           {run.recent("client", at, hasClock ? 8 : 4).map((it) => (
             <div>
