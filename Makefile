@@ -102,9 +102,6 @@ test-all: console test test-console test-docs test-full ## Run all tests except 
 
 test-full: deps announce $(TARGET_DIR)/etcd/etcd
 	@scripts/test "the libraries without RocksDB, which make test covers" $(FULL)
-	@# The planted bugs that take many seeds to find, with the simulator of `make test`.
-	cargo test --locked --test it -- --ignored mutations:: | tee $(TARGET_DIR)/planted-bugs.txt
-	@grep -q '^test mutations::' $(TARGET_DIR)/planted-bugs.txt
 	go=$$(scripts/go "$(abspath $(TARGET_DIR))/etcd"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
 
 test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine

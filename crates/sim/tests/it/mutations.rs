@@ -24,7 +24,7 @@ fn assert_found(name: &str) {
 
 /// A shrunk run is short and fails in the same way.
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn a_failing_run_is_shrunk() {
     let mutation = by_name("half-is-quorum").expect("the bug is listed");
     let result = find_bug(BugSearch::of(mutation, SEEDS, JOBS));
@@ -41,7 +41,7 @@ fn a_failing_run_is_shrunk() {
 /// `sim::mutation::ALL` names one property for each bug. This proves that the other properties can
 /// fail too.
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn each_other_property_catches_a_bug_too() {
     for &(property, mutation) in OTHER_PROPERTIES {
         let seed = BugSearch { property, ..BugSearch::of(mutation, SEEDS, JOBS) }.first_seed();
@@ -55,7 +55,7 @@ fn elections_by_the_applied_membership_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn memberships_that_outlive_their_entry_are_found() {
     assert_found("keeps-replaced-membership");
     assert_found("keeps-membership-over-snapshot");
@@ -79,25 +79,25 @@ fn entries_before_their_term_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn stale_reads_are_found() {
     assert_found("reads-before-own-term");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn commits_of_unverified_entries_are_found() {
     assert_found("commits-unverified");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn appends_that_truncate_matching_entries_are_found() {
     assert_found("append-ends-log");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn commits_by_half_of_the_voters_are_found() {
     assert_found("half-is-quorum");
 }
@@ -118,7 +118,7 @@ fn clusters_that_remember_a_dead_leader_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn acknowledgements_that_count_for_other_data_are_found() {
     assert_found("old-acknowledgement");
     assert_found("unclipped-writes");
@@ -126,7 +126,7 @@ fn acknowledgements_that_count_for_other_data_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn snapshots_over_acknowledged_entries_are_found() {
     assert_found("snapshot-over-newer");
 }
@@ -137,25 +137,25 @@ fn changes_before_a_commit_of_the_term_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn installations_that_reset_the_log_first_are_found() {
     assert_found("resets-log-first");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn endless_leader_changes_are_found() {
     assert_found("ignores-healthy-leader");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn snapshot_loops_are_found() {
     assert_found("keeps-nothing-for-snapshots");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn watches_that_lose_events_are_found() {
     assert_found("joins-too-early");
     assert_found("removes-unread-history");
@@ -163,20 +163,20 @@ fn watches_that_lose_events_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn leases_that_a_deposed_leader_renews_are_found() {
     assert_found("renews-unconfirmed");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn renewals_that_depend_on_apply_are_found() {
     assert_found("renewal-waits-for-apply");
     assert_found("ignores-unapplied-entries");
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn permission_bypasses_are_found() {
     assert_found("checks-only-before-proposing");
     assert_found("checks-only-outer-txn");
@@ -184,7 +184,7 @@ fn permission_bypasses_are_found() {
 }
 
 #[test]
-#[ignore = "needs many seeds; run by `make test-all`"]
+#[ignore = "needs many seeds; run by `make test-long`"]
 fn wrong_ways_to_join_are_found() {
     assert_found("bootstraps-when-alone");
     assert_found("wiped-keeps-id");

@@ -9,8 +9,6 @@ const KINDS: &[&str] = &["allow(", "expect(", "ignore"];
 
 /// The required suffix of an `#[ignore]` reason.
 const LONG_TEST: &str = "run by `make test-long`";
-/// The same for the one file whose ignored tests the Makefile adds to `make test-all`.
-const SLOW_TEST: (&str, &str) = ("crates/sim/tests/it/mutations.rs", "run by `make test-all`");
 
 /// An attribute that makes an exception.
 #[derive(Debug, PartialEq, Eq)]
@@ -110,10 +108,8 @@ fn exceptions(source: &Source) -> Vec<Exception> {
     found
 }
 
-fn is_wrongly_ignored(exception: &Exception) -> bool {
-    let (file, slow) = SLOW_TEST;
-    let suffix = if exception.place.starts_with(file) { slow } else { LONG_TEST };
-    exception.kind == "ignore" && !exception.attribute.contains(&format!("{suffix}\""))
+fn is_wrongly_ignored(found: &Exception) -> bool {
+    found.kind == "ignore" && !found.attribute.contains(LONG_TEST)
 }
 
 /// Whether the attribute is of this kind, directly or in `cfg_attr`.
