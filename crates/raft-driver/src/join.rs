@@ -103,6 +103,8 @@ pub struct Cluster<'a> {
     pub status: &'a Status,
     /// The members of its membership, with their names and URLs.
     pub members: &'a [MemberStatus],
+    /// Whether the context of the member that asks has no name, as after an operator has added it.
+    pub is_unnamed: bool,
     /// How many learners may receive a snapshot at the same time.
     pub max_learners: u64,
 }
@@ -174,7 +176,7 @@ impl Cluster<'_> {
         Ok(steps)
     }
 
-    /// Moves, renames or promotes a member.
+    /// Moves, names or promotes a member.
     fn update(
         &self,
         known: &MemberStatus,
@@ -182,8 +184,8 @@ impl Cluster<'_> {
         context: Bytes,
     ) -> Result<Vec<Step>, JoinStatus> {
         let id = known.id;
-        let recorded = self.status.membership.members.get(&id);
-        if recorded.and_then(|it| it.storage_id).is_some_and(|it| it != request.storage_id) {
+        let recorded = self.status.membership.members.get(&id).and_then(|it| it.storage_id);
+        if recorded.is_some_and(|recorded| recorded != request.storage_id) {
             return Err(JoinStatus::OtherDirectory);
         }
         if known.peer_urls != request.peer_urls {
@@ -195,8 +197,9 @@ impl Cluster<'_> {
             }
             return Ok(vec![Step::SetContext { id, context }]);
         }
-        // A member that an operator has added has no name yet.
-        if recorded.is_some_and(|it| it.context != context) {
+        // A member that has a name keeps it. Otherwise a copy of its directory could rename it, and
+        // a new node with that name would replace it.
+        if self.is_unnamed {
             return Ok(vec![Step::SetContext { id, context }]);
         }
         match known.is_learner {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_core::{
     HardState, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName, Status, Step,
     Time,
@@ -55,7 +54,7 @@ fn request(id: u64, name: &str, url: &str) -> JoinRequest {
     }
 }
 
-/// Member N has the name `nN` and the URL `uN`.
+/// Member N has the name `nN` and the URL `uN`. Its context may say that it is `unnamed`.
 fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus> {
     let member = |&id: &NodeId| MemberStatus {
         id,
@@ -65,7 +64,10 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
         is_learner: status.membership.is_learner(id),
     };
     let members: Vec<_> = status.membership.members.keys().map(member).collect();
-    match decide(request, Bytes::new(), Cluster { status, members: &members, max_learners: 1 }) {
+    let recorded = status.membership.members.get(&request.member);
+    let is_unnamed = recorded.is_some_and(|member| member.context == "unnamed");
+    let cluster = Cluster { status, members: &members, is_unnamed, max_learners: 1 };
+    match decide(request, request.name.clone().into(), cluster) {
         Decision::Change(steps) => {
             Ok(steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))
         }
@@ -132,10 +134,10 @@ fn a_member_moves_only_if_its_old_address_is_silent() {
 }
 
 #[test]
-fn a_member_gets_the_name_that_it_asks_for() {
-    let (mut status, own) = (leader(&[0, 0]), request(3, "n3", "u3"));
+fn only_an_unnamed_member_gets_the_name_that_it_asks_for() {
+    let (mut status, own) = (leader(&[0, 0]), request(3, "other", "u3"));
     assert_eq!(decided(&status, &own), Err(JoinStatus::Voter));
-    status.membership.members.get_mut(&NodeId(3)).unwrap().context = "no name".into();
+    status.membership.members.get_mut(&NodeId(3)).unwrap().context = "unnamed".into();
     assert_eq!(decided(&status, &own).unwrap(), "set-context n3");
 }
 

@@ -141,7 +141,10 @@ impl<R: Send + 'static> NodeHandle<R> {
                 return JoinStatus::Busy;
             };
             let max_learners = self.policy.max_learners;
-            let cluster = join::Cluster { status: &status, members: &members, max_learners };
+            let recorded = membership::members(&status.membership).remove(&request.member);
+            let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
+            let cluster =
+                join::Cluster { status: &status, members: &members, is_unnamed, max_learners };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,

@@ -128,7 +128,10 @@ impl World {
         let response = leader.map_or(JoinStatus::NotLeader, |status| {
             applicant.commit = status.commit;
             let members = members(&status.membership);
-            let cluster = Cluster { status: &status, members: &members, max_learners: 1 };
+            let is_unnamed =
+                status.membership.members.get(&id).is_some_and(|it| it.context.is_empty());
+            let cluster =
+                Cluster { status: &status, members: &members, is_unnamed, max_learners: 1 };
             match decide(&request, request.name.clone().into(), cluster) {
                 Decision::Respond(response) => response,
                 Decision::Change(steps) => {
