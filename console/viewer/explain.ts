@@ -112,6 +112,7 @@ export function explain(run: Run, at: number): Explanation {
     operator: [`An operator's request: ${text}.`, MEMBERS],
     synced: [`The disk of ${node} has synced a write, which now survives a crash.`, DISK],
     apply: [`${node} applies the committed entries ${text} to its state.`, COMMIT],
+    resumed: [`${node} continues after a pause.`, FAULT],
     hash: [`${node} hashes its state, to compare it with the other replicas.`],
     snapshot: [`${node} has written a snapshot of its state.`, SNAPSHOT],
     install: [`${node} replaces its state by the leader's snapshot.`, SNAPSHOT],

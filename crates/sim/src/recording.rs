@@ -220,6 +220,9 @@ impl Recording {
                     continue;
                 }
                 None if is_changed => self.step(Some(now), Some(id), "work", ""),
+                None if last.fault == Some("paused") && fault != last.fault => {
+                    self.step(Some(now), Some(id), "resumed", "");
+                }
                 _ => {}
             }
             self.set_node(id, view);
