@@ -73,8 +73,8 @@ pub enum PeerState {
 }
 
 impl Raft {
-    /// The term of the entry at this index of the log, durable or not. `None` if the log has no such
-    /// entry.
+    /// The term of the entry at this index of the log, durable or not. `None` after the end of the
+    /// log, and before the last purged entry.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.summary().term_at(index)
     }

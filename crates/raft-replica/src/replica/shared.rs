@@ -493,7 +493,8 @@ pub struct WorkerThread<R> {
 /// Batches the entries that no caller of this node waits for, which is usual on a follower.
 ///
 /// Waking a thread for a small entry costs more than applying it. So while two or more tasks arrive
-/// per [`APPLY_INTERVAL`], the apply worker runs once per interval. A caller still wakes it at once.
+/// per [`APPLY_INTERVAL`], the apply worker runs once per interval. A pending request still wakes it
+/// at once; a watch is not one.
 #[derive(Default)]
 struct ApplySchedule {
     last_run: Option<Instant>,
