@@ -108,8 +108,8 @@ fn exceptions(source: &Source) -> Vec<Exception> {
     found
 }
 
-fn is_wrongly_ignored(found: &Exception) -> bool {
-    found.kind == "ignore" && !found.attribute.contains(LONG_TEST)
+fn is_wrongly_ignored(exception: &Exception) -> bool {
+    exception.kind == "ignore" && !exception.attribute.contains(&format!("{LONG_TEST}\""))
 }
 
 /// Whether the attribute is of this kind, directly or in `cfg_attr`.
