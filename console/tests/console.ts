@@ -14,9 +14,11 @@ export const test = base.extend<{ ui: Console; start: (setup?: Setup) => Promise
     await use(ui);
     expect(ui.faults).toEqual([]);
   },
-  start: async ({}, use) => {
+  start: async ({ page }, use) => {
     const clusters: Cluster[] = [];
     await use(async (setup) => clusters[clusters.push(await Cluster.start(setup)) - 1]);
+    // An open page would poll the stopped members, and the browser would report that as an error.
+    await page.close();
     for (const cluster of clusters) await cluster.stop();
   },
 });
