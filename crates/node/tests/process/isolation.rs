@@ -150,8 +150,13 @@ async fn unread_pages_do_not_exceed_the_memory_limit() {
     let (mut client, mut unread) = (RawClient::with_window(&cluster, 0).await.0, Vec::new());
     for _ in 0..2000 {
         let request = http::Request::get("http://a/metrics").body(()).expect("build request");
-        client = client.ready().await.expect("connection is open");
-        unread.push(client.send_request(request, true).expect("send request").0);
+        let is_ready = std::future::poll_fn(|context| client.poll_ready(context)).await;
+        match is_ready.and_then(|()| client.send_request(request, true)) {
+            Ok((response, _)) => unread.push(response),
+            // The member closes a connection after it has reset 1,024 of its streams.
+            Err(_) if unread.len() >= 1024 => break,
+            Err(error) => panic!("the connection ended after {} requests: {error}", unread.len()),
+        }
     }
     // Only a member that renders all pages ends this wait early.
     let mut responses = Box::pin(join_all(&mut unread));
