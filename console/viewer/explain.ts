@@ -1,6 +1,6 @@
 // One sentence for each step, with its source in the paper and in the code.
 
-import { type NodeView, type Run, matched } from "./run";
+import { type NodeView, type Run, lastIndex, matched } from "./run";
 
 export interface Explanation {
   sentence: string;
@@ -148,7 +148,7 @@ function consequences(run: Run, at: number): string {
   }
   const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
   if (term && step.sent?.some(([, , , reply]) => /VoteReply granted=false/.test(reply))) {
-    const [ownIndex, ownTerm] = [before.first + before.log.length - 1, before.log.at(-1)?.[0] ?? 0];
+    const [ownIndex, ownTerm] = [lastIndex(before), before.log.at(-1)?.[0] ?? 0];
     if (+term === before.term && before.vote)
       said.push("It rejects the request: it has voted in this term.");
     else if ((ownTerm - +last || ownIndex - +index) > 0)
@@ -159,9 +159,9 @@ function consequences(run: Run, at: number): string {
     ([was], at) => (termAt(after, before.first + at) ?? was) !== was,
   );
   if (replaced >= 0) said.push(`It replaces its entries from index ${before.first + replaced} on.`);
-  const end = (view: NodeView) => view.first + view.log.length - 1;
   if (step.what === "work") {
-    if (end(after) > end(before)) said.push(`It appends entries up to index ${end(after)}.`);
+    if (lastIndex(after) > lastIndex(before))
+      said.push(`It appends entries up to index ${lastIndex(after)}.`);
     if (after.synced > before.synced) said.push(`Its log is synced up to index ${after.synced}.`);
     if (after.applied > before.applied) said.push(`It has applied up to index ${after.applied}.`);
   }

@@ -3,7 +3,15 @@
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { describeMessage, explain } from "./explain";
-import { type Mark, type Message, type NodeView, type Recording, Run, type Step } from "./run";
+import {
+  type Mark,
+  type Message,
+  type NodeView,
+  type Recording,
+  Run,
+  type Step,
+  lastIndex,
+} from "./run";
 
 const SOURCE = "https://github.com/balsa-kv/balsa/blob/main/crates/";
 /** Messages beyond this many on one link are only counted. */
@@ -218,7 +226,7 @@ function Network(props: { nodes: Nodes; messages: Message[]; at: number; step: S
 
 /** The end of each log, aligned by index. */
 function Logs({ nodes, now }: { nodes: Nodes; now: number | null }) {
-  const end = Math.max(5, ...nodes.map(([, node]) => node.first + node.log.length - 1));
+  const end = Math.max(5, ...nodes.map(([, node]) => lastIndex(node)));
   const count = Math.min(end, 12);
   const indexes = Array.from({ length: count }, (_, number) => end - count + 1 + number);
   const cell = (node: NodeView, index: number) => {
@@ -252,7 +260,7 @@ function Logs({ nodes, now }: { nodes: Nodes; now: number | null }) {
               </small>
               {now !== null && (
                 <small>
-                  last {node.first + node.log.length - 1}, synced {node.synced}
+                  last {lastIndex(node)}, synced {node.synced}
                   <br />
                   committed {node.commit}, applied {node.applied}
                 </small>

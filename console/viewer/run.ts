@@ -60,6 +60,9 @@ export const MARKS = {
 };
 export type Mark = keyof typeof MARKS;
 
+/** The index of a node's last entry. */
+export const lastIndex = (node: NodeView) => node.first + node.log.length - 1;
+
 /** The index that a step's message confirms, or NaN. */
 export const matched = (step: Step) => Number(/AppendAccepted matched=(\d+)/.exec(step.text)?.[1]);
 
