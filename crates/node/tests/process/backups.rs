@@ -62,7 +62,7 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     start(&mut cluster, &balsa(), "bumped").await;
     assert_eq!(cluster.revision(2).await, revision + 1_000_000_000);
     assert!(
-        cluster.connection(2).range(all(0), CALL_TIMEOUT).await.unwrap().kvs == expected.latest
+        cluster.connection(2).range(all(0), STEP_TIMEOUT).await.unwrap().kvs == expected.latest
     );
     let save = format!("kvctl --endpoints {} snapshot save bumped.db", cluster.endpoints()[2]);
     let status =
@@ -110,7 +110,7 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
     let status = succeed(&directory, "etcdutl snapshot status db -w json");
     let status: serde_json::Value = serde_json::from_str(&status).expect("parse status as JSON");
     let revision = status["revision"].as_i64().expect("status has a revision");
-    let saved = cluster.connection(0).range(all(revision), CALL_TIMEOUT).await.expect("range read");
+    let saved = cluster.connection(0).range(all(revision), STEP_TIMEOUT).await.expect("range read");
     assert_eq!(status["totalKey"], saved.count);
     let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
     assert_eq!(keys.count(), record.acknowledged());
@@ -150,7 +150,7 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
     fs::remove_dir_all(directory.join("n3")).expect("remove data directory");
     cluster.rejoin(2, &[0, 1]);
     cluster.start_node(2).await;
-    let found = cluster.connection(2).range(all(0), CALL_TIMEOUT).await.expect("range read");
+    let found = cluster.connection(2).range(all(0), STEP_TIMEOUT).await.expect("range read");
     assert!(found.kvs == saved.kvs);
 }
 
@@ -279,12 +279,12 @@ async fn mirror(cluster: &mut TestCluster, command: String) {
     let _target = SingleNode::start(&balsa(), &endpoint).await;
     let count = RangeRequest { count_only: true, ..all(0) };
     let keys =
-        cluster.connection(0).range(count.clone(), CALL_TIMEOUT).await.expect("count keys").count;
+        cluster.connection(0).range(count.clone(), STEP_TIMEOUT).await.expect("count keys").count;
     let command = format!("exec {}", command.replace("10.0.1.1:2379", &endpoint));
     let mut mirror = shell(cluster.directory(), &command).spawn().expect("start process");
     let mut target = bench::client::Connection::new(&endpoint);
     let copied = cluster.until("all keys", STEP_TIMEOUT, async |_| {
-        Ok((target.range(count.clone(), CALL_TIMEOUT).await?.count == keys).then_some(()))
+        Ok((target.range(count.clone(), STEP_TIMEOUT).await?.count == keys).then_some(()))
     });
     let copied = copied.await;
     mirror.kill().and_then(|()| mirror.wait()).expect("kill the mirror");
@@ -390,10 +390,8 @@ async fn write_history(cluster: &TestCluster, seed: u64) -> i64 {
     }
     leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("revoke lease");
     let endpoint = &cluster.endpoints()[0];
-    succeed(
-        cluster.directory(),
-        &format!("kvctl --endpoints {endpoint} compact --physical {compacted}"),
-    );
+    let compact = format!("kvctl --endpoints {endpoint} --command-timeout 100s compact --physical");
+    succeed(cluster.directory(), &format!("{compact} {compacted}"));
     compacted
 }
 
@@ -412,7 +410,7 @@ struct Contents {
 
 async fn contents(cluster: &TestCluster, node: usize, compacted: i64) -> Contents {
     let mut connection = cluster.connection(node);
-    let latest = connection.range(all(0), CALL_TIMEOUT).await.expect("range read");
+    let latest = connection.range(all(0), STEP_TIMEOUT).await.expect("range read");
     let revision = latest.header.expect("response header").revision;
     let too_old = connection.range(all(compacted - 1), CALL_TIMEOUT).await.map(drop);
     assert!(too_old.is_err_and(|status| status.message().ends_with("compacted")));
@@ -420,7 +418,7 @@ async fn contents(cluster: &TestCluster, node: usize, compacted: i64) -> Content
     for at in compacted..=revision {
         let range_end = if (at - compacted) % 100 == 0 { "\0".into() } else { key(HOT_KEYS) };
         let request = RangeRequest { range_end, ..all(at) };
-        let range = connection.range(request, CALL_TIMEOUT).await.expect("range read");
+        let range = connection.range(request, STEP_TIMEOUT).await.expect("range read");
         ranges.push((range.count, range.kvs));
     }
 
@@ -452,6 +450,6 @@ async fn contents(cluster: &TestCluster, node: usize, compacted: i64) -> Content
         leases.push((id, found.granted_ttl, found.keys));
     }
     leases.sort();
-    let hash = connection.hash_kv(0, CALL_TIMEOUT).await.expect("hash the store").hash;
+    let hash = connection.hash_kv(0, STEP_TIMEOUT).await.expect("hash the store").hash;
     Contents { ranges, latest: latest.kvs, events, leases, hash }
 }

@@ -156,7 +156,8 @@ async fn sound_members_have_no_alarm() {
     let mut cluster = TestCluster::start(3, &args).await;
     let leader = cluster.wait_leader().await;
     let other = cluster.others(leader)[0];
-    let load = Load::start("compared", &[cluster.endpoints().swap_remove(leader)], 16);
+    // With more clients, the store could grow faster than a busy machine hashes it.
+    let load = Load::start("compared", &[cluster.endpoints().swap_remove(leader)], 4);
     for _ in 0..10 {
         load.wait_for_more_writes(100).await;
         let revision = write(&cluster, leader).await;

@@ -22,8 +22,8 @@ use tonic::codegen::tokio_stream::once;
 use tonic::transport::Channel;
 
 use super::harness::{
-    CALL_TIMEOUT, FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches,
-    WatchingClient, balsa, connect, etcd_tools, memory, run_alone,
+    FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches, WatchingClient, balsa,
+    connect, etcd_tools, memory, run_alone,
 };
 
 /// Random writes, compactions, leases and watches get the same responses and events from both
@@ -338,7 +338,7 @@ async fn kill_members(kills: usize) {
 async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i64) {
     let all =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 100, ..Default::default() };
-    let first = cluster.connection(member).range(all.clone(), CALL_TIMEOUT).await;
+    let first = cluster.connection(member).range(all.clone(), STEP_TIMEOUT).await;
     cluster.kill_node(member);
     let mut page = first.expect("read first page");
     let revision = page.header.expect("response header").revision;
@@ -348,7 +348,7 @@ async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i6
         let last = &page.kvs.last().expect("non-final page has keys").key;
         let key = [last.as_ref(), b"\0"].concat().into();
         let rest = RangeRequest { key, revision, limit: 10_000, ..all.clone() };
-        let read = async |_: &_| connection.range(rest.clone(), CALL_TIMEOUT).await.map(Some);
+        let read = async |_: &_| connection.range(rest.clone(), STEP_TIMEOUT).await.map(Some);
         page = cluster.until("the next page", STEP_TIMEOUT, read).await.expect("read next page");
         count += page.kvs.len();
     }

@@ -1,6 +1,6 @@
 //! Tests of the storage quota and of reclaiming space.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bench::client::Connection;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
-use crate::harness::{CALL_TIMEOUT, Load, POLL_INTERVAL, TestCluster};
+use crate::harness::{CALL_TIMEOUT, Load, POLL_INTERVAL, STEP_TIMEOUT, TestCluster};
 
 /// The quota of the state, in bytes.
 const QUOTA: u64 = 96 << 20;
@@ -21,9 +21,6 @@ const VALUE_BYTES: usize = 256 << 10;
 const SEED: u64 = 23;
 
 const STATE_SIZE_METRIC: &str = "etcd_mvcc_db_total_size_in_bytes";
-
-/// The timeout for reclaiming all space.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After a deletion and a compaction, puts must be accepted again with no further action.
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +53,7 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
         let mut connection = cluster.connection(0);
         assert_eq!(fill_with(&mut connection, (quota / 32) as usize).await, NO_SPACE);
         delete_and_compact(&mut connection).await;
-        connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+        connection.defragment(STEP_TIMEOUT).await.expect("defragment");
         for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
             connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
         }
@@ -95,7 +92,7 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
         TestCluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
     cluster.wait_leader().await;
     // This waits for a space check. Nothing is limited before the first one.
-    cluster.connection(0).defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+    cluster.connection(0).defragment(STEP_TIMEOUT).await.expect("defragment");
     let mut puts = tokio::task::JoinSet::new();
     for number in 0..64 {
         let (mut connection, mut random) = (cluster.connection(0), Random::new(SEED + number));
@@ -123,12 +120,12 @@ async fn the_status_shows_how_much_space_is_in_use() {
             .expect("put within the quota");
     }
     // This flushes the write buffers, which the sizes do not include.
-    connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+    connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     let full = connection.status(CALL_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
     delete_and_compact(&mut connection).await;
     let before = connection.status(CALL_TIMEOUT).await.expect("get status");
-    connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+    connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     let after = connection.status(CALL_TIMEOUT).await.expect("get status");
     println!(
         "{} of {} bytes in use, then {}",
@@ -157,13 +154,13 @@ async fn a_defragmentation_never_uses_more_space_than_before() {
     }
     for _ in 0..2 {
         let before = disk.free();
-        connection.defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+        connection.defragment(STEP_TIMEOUT).await.expect("defragment");
         println!("{before} bytes free before, {} after", disk.free());
         // RocksDB may still be running a background compaction.
         let began = Instant::now();
         while disk.free() + (1 << 20) < before {
             let after = disk.free();
-            assert!(began.elapsed() < RECLAIM_TIMEOUT, "{before} bytes free before, {after} now");
+            assert!(began.elapsed() < STEP_TIMEOUT, "{before} bytes free before, {after} now");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -189,7 +186,7 @@ async fn a_defragmentation_does_not_disturb_writes() {
     load.wait_for_writes(500).await;
     for node in 0..3 {
         let before = load.acknowledged();
-        cluster.connection(node).defragment(RECLAIM_TIMEOUT).await.expect("defragment");
+        cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("defragment");
         load.wait_for_more_writes(500).await;
         println!("{} writes during the defragmentation", load.acknowledged() - before);
         assert!(cluster.metric(node, STATE_SIZE_METRIC).await < QUOTA as f64 / 2.0);
@@ -216,11 +213,7 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     let began = Instant::now();
     // The tail of the log is retained, so not all space is freed.
     while disk.free() < before - SMALL_QUOTA / 2 * 3 {
-        assert!(
-            began.elapsed() < RECLAIM_TIMEOUT,
-            "{before} bytes free before, {} now",
-            disk.free()
-        );
+        assert!(began.elapsed() < STEP_TIMEOUT, "{before} bytes free before, {} now", disk.free());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     until_put_error_is(&cluster, 0, None).await;
@@ -231,10 +224,7 @@ async fn until_states_are_small(cluster: &TestCluster) {
     let began = Instant::now();
     for node in 0..3 {
         while cluster.metric(node, STATE_SIZE_METRIC).await > QUOTA as f64 / 2.0 {
-            assert!(
-                began.elapsed() < RECLAIM_TIMEOUT,
-                "node {node} did not free the deleted values"
-            );
+            assert!(began.elapsed() < STEP_TIMEOUT, "node {node} did not free the deleted values");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

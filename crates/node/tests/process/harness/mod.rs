@@ -48,4 +48,7 @@ pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout for one client call. It exceeds the node's own timeout, so the client gets the
 /// node's error, which tells whether a write took effect.
+///
+/// Hashes and large reads need [`STEP_TIMEOUT`]. They run at a low priority, and take up to forty
+/// times as long while other tests keep the cores busy.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -99,7 +99,7 @@ impl TestCluster {
                 serializable: true,
                 ..RangeRequest::default()
             };
-            let page = connection.range(request, CALL_TIMEOUT).await.expect("read page");
+            let page = connection.range(request, STEP_TIMEOUT).await.expect("read page");
             let has_more = page.more;
             let rewritten = page.kvs.iter().find(|pair| pair.version != 1);
             assert_eq!(rewritten, None, "a write was applied twice");
