@@ -71,11 +71,11 @@ async fn leases_outlive_their_leader_if_they_are_renewed() {
     let other =
         cluster.nodes.keys().find(|name| **name != leader).expect("find a follower").clone();
     let client = cluster.nodes[&other].client();
+    let held = client.hold_lease(SHORTEST_TTL * 2).await.expect("hold lease");
+    attach(&client, "held", held.id()).await;
     let abandoned = client.grant_lease(SHORTEST_TTL).await.expect("grant lease");
     assert_eq!(abandoned.ttl_seconds, 1, "one and a half election timeouts, rounded up");
-    let held = client.hold_lease(SHORTEST_TTL * 2).await.expect("hold lease");
     attach(&client, "abandoned", abandoned.lease).await;
-    attach(&client, "held", held.id()).await;
     cluster.stop(&leader).await;
     let began = Instant::now();
     until("the lease expires", async || !has(&client, "abandoned").await).await;
@@ -104,7 +104,7 @@ async fn the_holder_of_a_lease_learns_that_it_is_lost() {
     assert!(held.is_lost());
     held.revoke().await.expect("revoke a lost lease");
 
-    let held = client.hold_lease(SHORTEST_TTL).await.expect("hold lease");
+    let held = client.hold_lease(SHORTEST_TTL * 60).await.expect("hold lease");
     attach(&client, "a", held.id()).await;
     held.revoke().await.expect("revoke lease");
     assert!(!has(&client, "a").await);

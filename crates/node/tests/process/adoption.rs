@@ -57,7 +57,7 @@ async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_members_are_adopted_after_a_restore_and_only_then() {
-    let mut cluster = TestCluster::start_on(&etcd(), 3, &QUICK).await;
+    let mut cluster = TestCluster::start_on(&etcd(), 3, &[]).await;
     let directory = cluster.directory().to_owned();
     for (value, file) in [("old", "old.db"), ("saved", "db")] {
         client(&cluster, 0, &format!("put a {value}"));

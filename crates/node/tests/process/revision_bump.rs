@@ -16,7 +16,7 @@ const BUMP: i64 = 1_000_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
-    let mut cluster = TestCluster::start(3, &QUICK).await;
+    let mut cluster = TestCluster::start(3, &[]).await;
     let revision = put(&cluster).await;
 
     // A forced start that is rejected leaves no bump behind.

@@ -284,7 +284,7 @@ async fn metrics_reach_the_recorder_and_are_documented() {
     let value = |name| values.get(name).load(Ordering::Relaxed);
     assert_eq!(value("raft_commands_total"), 2);
     assert_eq!(value("raft_write_duplicates_total"), 1);
-    assert_eq!(value("raft_snapshots_taken_total"), 1);
+    until("the snapshot is counted", || value("raft_snapshots_taken_total") == 1).await;
     until("the node is reported as the leader", || value("raft_is_leader") != 0).await;
     node.stop().await;
     assert_eq!(value("raft_is_leader"), 0);

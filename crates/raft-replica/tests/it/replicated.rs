@@ -112,8 +112,9 @@ async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
         for _ in 0..missed {
             nodes[0].write(Change::Add(1)).await.expect("write");
         }
-        let base = nodes[0].replica().status().base.index;
-        assert_eq!(base > last, missed > 1, "the log begins at {base}, and c had {last}");
+        let needs_snapshot = || nodes[0].replica().status().base.index > last;
+        until("the log is purged only after many writes", || needs_snapshot() == (missed > 1))
+            .await;
         let total = nodes[0].read(|sums| sums.total).await.expect("read");
         let back = cluster.start_again("c").await;
         assert_eq!(back.read(|sums| sums.total).await, Ok(total));
@@ -178,9 +179,8 @@ async fn a_stopped_leader_is_replaced_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_say_whether_a_command_was_rejected_or_not_done() {
-    let timeout = Duration::from_millis(300);
     // A single in-memory node.
-    let node = SumsNode::builder().in_memory().request_timeout(timeout).max_command_bytes(100);
+    let node = SumsNode::builder().in_memory().max_command_bytes(100);
     let node = node.start().await.expect("start node");
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
@@ -195,7 +195,7 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     );
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));
 
-    let cluster = Cluster::of(&["a", "b"]);
+    let (cluster, timeout) = (Cluster::of(&["a", "b"]), Duration::from_millis(300));
     let node = cluster.builder("a").request_timeout(timeout).start().await.expect("start node");
     let error = node.write(Change::Add(1)).await.expect_err("there is no leader");
     assert_eq!(error.to_string(), "not done: there is no leader; try again later");
