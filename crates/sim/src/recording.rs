@@ -202,31 +202,40 @@ impl Recording {
         let touched = std::mem::take(&mut self.touched);
         for (&id, &fault) in faults {
             let last = self.current.get(&id);
-            if !touched.contains_key(&id) && last.is_some_and(|last| last.fault == fault) {
-                continue;
+            if touched.contains_key(&id) || last.is_none_or(|last| last.fault != fault) {
+                let first_step = touched.get(&id).copied().flatten();
+                self.update_node(now, id, view(id), fault, first_step);
             }
-            let last = last.cloned().unwrap_or_default();
-            let view = view(id).unwrap_or_else(|| NodeView { timer_us: None, ..last.clone() });
-            let is_changed =
-                NodeView { timer_us: last.timer_us, fault: last.fault, ..view.clone() } != last;
-            let view = NodeView { fault, ..view };
-            let first =
-                touched.get(&id).copied().flatten().and_then(|it| it.checked_sub(self.omitted));
-            match first {
-                // The node's state changes before it sends or responds.
-                Some(first) if view != last => {
-                    self.steps[first as usize].nodes.insert(id.to_string(), view.clone());
-                    self.current.insert(id, view);
-                    continue;
-                }
-                None if is_changed => self.step(Some(now), Some(id), "work", ""),
-                None if last.fault == Some("paused") && fault != last.fault => {
-                    self.step(Some(now), Some(id), "resumed", "");
-                }
-                _ => {}
-            }
-            self.set_node(id, view);
         }
+    }
+
+    /// Records a node's state after an event. `running` is `None` if the node is down, and
+    /// `first_step` is the number of the node's first step in the event, if it had one.
+    fn update_node(
+        &mut self,
+        now: Time,
+        id: NodeId,
+        running: Option<NodeView>,
+        fault: Option<&'static str>,
+        first_step: Option<u64>,
+    ) {
+        let last = self.current.get(&id).cloned().unwrap_or_default();
+        let view = running.unwrap_or_else(|| NodeView { timer_us: None, ..last.clone() });
+        let view = NodeView { fault, ..view };
+        if let Some(position) = first_step.and_then(|number| number.checked_sub(self.omitted)) {
+            // The node's state changes before it sends or responds.
+            if view != last {
+                self.steps[position as usize].nodes.insert(id.to_string(), view.clone());
+            }
+            self.current.insert(id, view);
+            return;
+        }
+        if (NodeView { timer_us: last.timer_us, fault: last.fault, ..view.clone() }) != last {
+            self.step(Some(now), Some(id), "work", "");
+        } else if last.fault == Some("paused") && fault != last.fault {
+            self.step(Some(now), Some(id), "resumed", "");
+        }
+        self.set_node(id, view);
     }
 
     fn omit_first_step(&mut self) {
