@@ -189,6 +189,8 @@ test-docs: ## Run the commands of the tutorials and build the site, with the bin
 	cargo test --locked --no-run --quiet
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
+	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
+		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
 	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
 
 clean: ## Remove what was built

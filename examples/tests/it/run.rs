@@ -13,6 +13,8 @@ fn the_state_machine_tutorial_works() {
 fn the_embedding_tutorial_works() {
     let page = include_str!("../../../docs/tutorials/embedding.md");
     follow(page, include_str!("../../embed.rs"), env!("CARGO_BIN_EXE_embed"));
+    // `make test-docs` runs this one, because it needs etcd's port.
+    assert_shows(page, include_str!("../../serve.rs"));
 }
 
 #[test]
@@ -34,12 +36,19 @@ fn the_custom_parts_keep_their_data_over_a_restart() {
 
 /// Checks that a tutorial shows this program, and what it prints in two runs.
 fn follow(page: &str, source: &str, program: &str) {
-    let blocks = |language| page.split("```").filter_map(move |it: &str| it.strip_prefix(language));
-    let (_header, code) = source.split_once("\n\n").expect("the file begins with a comment");
-    assert_eq!(blocks("rust,no_run\n").next(), Some(code));
+    assert_shows(page, source);
     let directory = tempfile::tempdir().expect("create temp dir");
     let printed = [(); 2].map(|()| run_in(directory.path(), program).join("\n") + "\n");
-    assert_eq!(blocks("text\n").collect::<Vec<_>>(), printed);
+    assert_eq!(blocks(page, "text"), printed);
+}
+
+fn assert_shows(page: &str, source: &str) {
+    let (_header, code) = source.split_once("\n\n").expect("the file begins with a comment");
+    assert!(blocks(page, "rust,no_run").contains(&code), "the page does not show:\n{code}");
+}
+
+fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    page.split("```").filter_map(|it| it.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
 fn run(program: &str) -> Vec<String> {
