@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bench::process::loopback;
+use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::Signal;
 
@@ -346,13 +347,18 @@ async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
     let mut node = Running::start(command, directory.path(), ip);
     node.ready().await;
     let process = rustix::process::Pid::from_child(node.child());
-    let limit = rustix::process::Rlimit { current: Some(1), maximum: Some(1) };
+    // The node is still writing on its own, for example to publish its name. Those writes stay
+    // below the limit, so that it does not start to shut down before the put arrives.
+    let limit = rustix::process::Rlimit { current: Some(512 << 10), maximum: Some(512 << 10) };
     let resource = rustix::process::Resource::Fsize;
     rustix::process::prlimit(Some(process), resource, limit).expect("set file size limit");
     let mut kv = KvClient::connect(client).await.expect("connect to node");
-    let rejected = kv.put(put("a", "1")).await.expect_err("log write fails");
+    kv.put(put("a", "1")).await.expect("put below the limit");
+    let large = PutRequest { value: vec![0; 1 << 20].into(), ..put("b", "") };
+    let rejected = kv.put(large).await.expect_err("log write fails");
     assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected}");
     assert_eq!(node.ended().await.code(), Some(74));
+    assert!(node.log().contains("writes can no longer be made durable"), "{}", node.log());
 }
 
 #[tokio::test]
