@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use kv_statemachine::background::{Shortage, SpaceAlarm, SpaceUsage};
 use kv_statemachine::{AlarmRequest, Operation};
 use raft_replica::{NodeObserver, SnapshotOffer};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::reclaim::{AutoDefragmentation, SnapshotRenewal, has_garbage};
 use crate::client::Client;
@@ -15,7 +17,7 @@ use crate::space::{Disk, DiskThread, SpaceReport, allow_all_compactions};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The interval near the limits: a fast disk can fill within a second.
 const INTERVAL_NEAR_LIMIT: Duration = Duration::from_millis(50);
-/// How long to wait for the alarm to be raised or cleared before the next check. The command may
+/// How long to wait for the alarm to be raised or cleared before the next attempt. The command may
 /// still succeed later.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval while a put waits for a flush, or for earlier writes.
@@ -32,6 +34,8 @@ pub struct SpaceMonitor {
     /// `None` if the log is not in the data directory.
     disk: Option<DiskThread>,
     alarm: SpaceAlarm,
+    /// The task that last proposed to raise or clear the alarm.
+    alarm_change: Option<JoinHandle<()>>,
     /// The shortage at the last check.
     shortage: Option<Shortage>,
     /// Whether the disk has space for the snapshot that was offered last.
@@ -54,6 +58,7 @@ impl SpaceMonitor {
             observer,
             disk,
             alarm,
+            alarm_change: None,
             shortage: None,
             snapshot_fits: true,
             defragmentation: AutoDefragmentation::default(),
@@ -161,14 +166,23 @@ impl SpaceMonitor {
         }
     }
 
-    async fn change_alarm(&self, request: AlarmRequest) {
-        let AlarmRequest { action, alarm, .. } = request;
-        let change = self.client.write(Operation::Alarm(request));
-        match tokio::time::timeout(ALARM_TIMEOUT, change).await {
-            Ok(Ok(_)) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
-            Ok(Err(error)) => tracing::debug!(?action, %error, "alarm not changed yet"),
-            Err(_) => tracing::debug!(?action, "alarm not changed in time"),
-        }
+    /// Proposes the change unless one is in flight, and waits for it until the next check is due.
+    /// The checks must continue while apply is stalled, because compactions still use up space.
+    async fn change_alarm(&mut self, request: AlarmRequest) {
+        self.alarm_change.take_if(|change| change.is_finished());
+        let client = &self.client;
+        let propose = || client.inner.runtime.spawn(propose_alarm(client.clone(), request));
+        // The task logs its result.
+        let _ = timeout(INTERVAL_NEAR_LIMIT, self.alarm_change.get_or_insert_with(propose)).await;
+    }
+}
+
+async fn propose_alarm(client: Client, request: AlarmRequest) {
+    let AlarmRequest { action, alarm, .. } = request;
+    match timeout(ALARM_TIMEOUT, client.write(Operation::Alarm(request))).await {
+        Ok(Ok(_)) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
+        Ok(Err(error)) => tracing::debug!(?action, %error, "alarm not changed yet"),
+        Err(_) => tracing::debug!(?action, "alarm not changed in time"),
     }
 }
 

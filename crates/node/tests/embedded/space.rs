@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use balsa::cluster::{Alarm, AlarmKind};
 use balsa::config::{DiskReserve, DiskSpaceSource};
@@ -13,6 +14,7 @@ use raft_storage::files::DiskSpace;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
+use super::stalls::StallingStore;
 use super::until;
 
 /// The free space that a node must keep in these tests, in bytes.
@@ -130,6 +132,27 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     disk.set(BETWEEN);
     until_noticed(&client, BETWEEN).await;
     client.put("c", "3").await.expect("put above the activation threshold");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
+    let directory = TempDir::new().unwrap();
+    let (disk, store) = (SimulatedDisk::new(ENOUGH), Arc::new(StallingStore::new()));
+    let node = builder(&directory, &disk).state_store(store.clone()).start().await.unwrap();
+    let client = node.client();
+    client.put("a", "1").await.expect("put with enough space");
+    let stall = store.stall();
+    let shrink = async {
+        for free in (SHORT - 15..=SHORT).rev() {
+            disk.set(free);
+            until_noticed(&client, free).await;
+        }
+    };
+    // If each check waited for the alarm to time out, this would take half a minute.
+    tokio::time::timeout(Duration::from_secs(20), shrink).await.expect("checks continue");
+    drop(stall);
+    until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
     node.stop().await;
 }
 

@@ -93,19 +93,19 @@ async fn stall(stalled: Stalled, duration: Duration) {
 }
 
 /// A store in memory whose writes can be blocked.
-struct StallingStore {
+pub struct StallingStore {
     inner: MemoryState,
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl StallingStore {
-    fn new() -> StallingStore {
+    pub fn new() -> StallingStore {
         let inner = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         StallingStore { inner: inner.expect("open store"), gate: Arc::default() }
     }
 
     /// Blocks writes until the result is dropped.
-    fn stall(&self) -> impl Drop + use<> {
+    pub fn stall(&self) -> impl Drop + use<> {
         tokio::task::block_in_place(|| Arc::clone(&self.gate).blocking_lock_owned())
     }
 }
