@@ -6,9 +6,11 @@
 //! removes the old ones, so it temporarily needs extra space. RocksDB compacts automatically only
 //! while there are writes. [`compact`] manually compacts all keys, in ranges of about one SST file
 //! each, and can stop between ranges. RocksDB picks the input files for a range: whole files of the
-//! upper levels, and the files that they overlap in the lower ones. The space check therefore
-//! assumes the largest possible compaction.
+//! upper levels, and the files that they overlap in the lower ones. A file of tombstones can
+//! overlap many, in every level on its way down, and a checkpoint keeps all replaced files on disk.
+//! The space check therefore assumes the largest possible compaction in each level.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::sync::{MutexGuard, PoisonError};
@@ -20,11 +22,11 @@ use super::directory;
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
-/// An inclusive key range within one keyspace. `None` means unbounded.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// An inclusive key range within one keyspace. The first one has no lower bound.
+#[derive(Debug, PartialEq, Eq)]
 struct KeyRange {
     from: Option<Vec<u8>>,
-    to: Option<Vec<u8>>,
+    to: Vec<u8>,
 }
 
 /// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
@@ -48,11 +50,11 @@ pub(super) fn compact(
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
             // The compaction may also flush what has been committed since.
-            let largest = database.largest_compaction(name, &database.files()?)?;
-            if !has_room(largest + database.memtable_bytes()?) {
+            let needed = database.space_needed(name, &database.files()?)?;
+            if !has_room(needed.manual + database.memtable_bytes()?) {
                 return Ok(false);
             }
-            database.rocks().compact_range_cf_opt(family, from, to, &options);
+            database.rocks().compact_range_cf_opt(family, from, Some(to), &options);
             // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
                 let what = "the compaction failed; see RocksDB's LOG file there".to_owned();
@@ -69,55 +71,59 @@ fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, Storag
     Ok(files)
 }
 
-/// Splits the keyspace at the file boundaries of the bottommost level.
+/// Splits the keys of these files into ranges of about one file each.
+///
+/// A range ends where a file of any level ends, unless that would split a file of the bottommost
+/// level, which would then be rewritten twice. The upper levels matter for appended keys: they hold
+/// a large part of the keyspace, all of it beyond the bottommost level's last key. Keys that are
+/// appended later belong to no range, since they would make the last one grow without bound.
 fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
-    let last = files.iter().map(|file| file.level).max().unwrap_or(0);
-    let of_last = files.iter().filter(|file| file.level == last && last > 0);
-    let mut ends: Vec<Vec<u8>> = of_last.filter_map(|file| file.end_key.clone()).collect();
-    ends.sort_unstable();
-    ends.pop();
-    let mut key_ranges = vec![KeyRange::default()];
-    for end in ends {
-        // The smallest key that is greater than `end`.
-        let next = [&end[..], &[0]].concat();
-        key_ranges.last_mut().expect("key_ranges is not empty").to = Some(end);
-        key_ranges.push(KeyRange { from: Some(next), to: None });
-    }
-    key_ranges
+    let last = files.iter().map(|file| file.level).max().filter(|last| *last > 0);
+    let bottommost: Vec<_> = files.iter().filter(|file| Some(file.level) == last).collect();
+    let splits_a_file = |end: &&Option<Vec<u8>>| {
+        bottommost.iter().any(|file| (&file.start_key..&file.end_key).contains(end))
+    };
+    let ends = files.iter().map(|file| &file.end_key).filter(|end| !splits_a_file(end));
+    let ends: BTreeSet<_> = ends.flatten().collect();
+    // The smallest key that is greater than each end.
+    let starts = ends.iter().map(|end| Some([&end[..], &[0]].concat()));
+    let ranges = [None].into_iter().chain(starts).zip(&ends);
+    ranges.map(|(from, to)| KeyRange { from, to: to.to_vec() }).collect()
 }
 
 impl Database {
     /// Enables automatic compactions only if `free_bytes` is enough for the files that they write
     /// before the old ones are removed. Returns how many bytes compactions and flushes may still
-    /// write.
+    /// write. That includes a step of a manual compaction, which is how a full disk is freed.
     pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
         if free_bytes >= self.setup.ample_bytes() {
             return self.allow_compactions(true).map(|()| 0);
         }
         let files = self.files()?;
-        let mut largest = 0;
+        let (mut automatic, mut manual) = (0, 0);
         for name in self.names.iter() {
-            largest = largest.max(self.largest_compaction(name, &files)?);
+            let needed = self.space_needed(name, &files)?;
+            (automatic, manual) = (automatic.max(needed.automatic), manual.max(needed.manual));
         }
-        let largest = largest * self.setup.max_parallel_compactions() + self.memtable_bytes()?;
+        // What is written while one compaction runs.
+        let others =
+            automatic * (self.setup.max_parallel_compactions() - 1) + self.memtable_bytes()?;
         // Running compactions have already written part of what they need.
         let written = self.temporary_bytes()?;
         // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
         let margin = if *self.compactions_allowed() { 0 } else { self.setup.memtable_size() };
-        self.allow_compactions(largest + margin <= free_bytes.saturating_add(written))?;
-        Ok(largest.saturating_sub(written))
+        self.allow_compactions(automatic + others + margin <= free_bytes.saturating_add(written))?;
+        Ok((manual + others).saturating_sub(written))
     }
 
-    /// An upper bound on what one compaction of a keyspace writes before it removes a file, in
-    /// bytes.
-    pub(super) fn largest_compaction(
+    fn space_needed(
         &self,
         keyspace: &str,
         files: &[LiveFile],
-    ) -> Result<u64, StorageError> {
+    ) -> Result<SpaceNeeded, StorageError> {
         let files = files.iter().filter(|file| file.column_family_name == keyspace);
         let base = self.property(keyspace, "rocksdb.base-level")?;
-        Ok(largest_compaction_of(files, base, self.setup.compaction_bytes()))
+        Ok(SpaceNeeded::of(files, base, self.setup.compaction_bytes()))
     }
 
     /// The live SST files.
@@ -198,25 +204,30 @@ impl Database {
     }
 }
 
-/// An upper bound on what one compaction of these files writes, in bytes. All level 0 files are
-/// compacted into the level `base` together. Compactions between lower levels are limited to
-/// `bound`.
-fn largest_compaction_of<'a>(
-    files: impl Iterator<Item = &'a LiveFile>,
-    base: u64,
-    bound: u64,
-) -> u64 {
-    let (mut newest, mut at_base, mut older) = (0, 0, 0);
-    for file in files {
-        let bytes = file.size as u64;
-        match u64::try_from(file.level) {
-            Ok(0) => newest += bytes,
-            Ok(level) if level == base => (at_base, older) = (at_base + bytes, older + bytes),
-            _ => older += bytes,
+/// Upper bounds on what the compactions of one keyspace write before they free anything, in bytes.
+struct SpaceNeeded {
+    /// One automatic compaction, which merges files into the next level.
+    automatic: u64,
+    /// One step of a manual compaction, which does that for each level in turn.
+    manual: u64,
+}
+
+impl SpaceNeeded {
+    /// All level 0 files are compacted into the level `base` together. Compactions between lower
+    /// levels are limited to `bound`.
+    fn of<'a>(files: impl Iterator<Item = &'a LiveFile>, base: u64, bound: u64) -> SpaceNeeded {
+        let mut levels = BTreeMap::<u64, u64>::new();
+        for file in files {
+            *levels.entry(file.level as u64).or_default() += file.size as u64;
+        }
+        let newest = levels.remove(&0).unwrap_or(0);
+        let older: u64 = levels.values().sum();
+        let into_base = if newest > 0 { newest + levels.remove(&base).unwrap_or(0) } else { 0 };
+        SpaceNeeded {
+            automatic: into_base.max(older.min(bound)),
+            manual: into_base + levels.values().map(|bytes| bound.min(*bytes)).sum::<u64>(),
         }
     }
-    let with_newest = if newest > 0 { newest + at_base } else { 0 };
-    with_newest.max(older.min(bound))
 }
 
 /// The rows of one keyspace, some of which are tombstones.
@@ -274,31 +285,52 @@ mod tests {
         }
     }
 
+    fn range(from: Option<&str>, to: &str) -> KeyRange {
+        KeyRange { from: from.map(Vec::from), to: to.into() }
+    }
+
     #[test]
-    fn key_ranges_end_where_files_of_the_last_level_end() {
+    fn key_ranges_do_not_split_files_of_the_bottommost_level() {
         let files = [
-            file_of_keys(0, "a", "z", 1),
+            file_of_keys(0, "a", "y", 1),
+            file_of_keys(5, "c", "n", 2),
             file_of_keys(6, "n", "y", 20),
             file_of_keys(6, "a", "m", 10),
         ];
-        let found = key_ranges(&files);
-        let key = |text: &str| Some(text.as_bytes().to_vec());
-        let expected =
-            [KeyRange { from: None, to: key("m") }, KeyRange { from: key("m\0"), to: None }];
-        assert_eq!(found, expected);
-        assert_eq!(key_ranges(&files[..1]), [KeyRange::default()], "level 0 files overlap");
-        assert_eq!(key_ranges(&[]), [KeyRange::default()]);
+        assert_eq!(key_ranges(&files), [range(None, "m"), range(Some("m\0"), "y")]);
+        assert_eq!(key_ranges(&files[..1]), [range(None, "y")]);
+        assert_eq!(key_ranges(&[]), []);
+    }
+
+    #[test]
+    fn appended_files_of_the_upper_levels_have_a_key_range_each() {
+        let files = [
+            file_of_keys(0, "g", "h", 10),
+            file_of_keys(5, "c", "d", 10),
+            file_of_keys(5, "e", "f", 10),
+            file_of_keys(6, "a", "b", 10),
+        ];
+        let expected = [(None, "b"), (Some("b\0"), "d"), (Some("d\0"), "f"), (Some("f\0"), "h")];
+        assert_eq!(key_ranges(&files), expected.map(|(from, to)| range(from, to)));
     }
 
     #[test]
     fn level_0_is_compacted_as_a_whole_and_lower_levels_within_a_bound() {
-        let largest = |files: &[LiveFile]| largest_compaction_of(files.iter(), 5, 50);
+        let largest = |files: &[LiveFile]| SpaceNeeded::of(files.iter(), 5, 50).automatic;
         assert_eq!(largest(&[]), 0);
         assert_eq!(largest(&[file(0, 10), file(0, 10)]), 20);
         assert_eq!(largest(&[file(0, 10), file(0, 10), file(5, 40), file(6, 100)]), 60);
         assert_eq!(largest(&[file(0, 10), file(5, 15), file(6, 100)]), 50);
         assert_eq!(largest(&[file(6, 30)]), 30);
         assert_eq!(largest(&[file(5, 40), file(6, 100)]), 50);
+    }
+
+    #[test]
+    fn a_manual_step_needs_space_for_a_compaction_into_each_level() {
+        let step = |files: &[LiveFile]| SpaceNeeded::of(files.iter(), 4, 50).manual;
+        assert_eq!(step(&[]), 0);
+        assert_eq!(step(&[file(6, 100), file(6, 100)]), 50);
+        assert_eq!(step(&[file(0, 60), file(4, 70), file(5, 30), file(6, 100)]), 210);
     }
 
     #[test]

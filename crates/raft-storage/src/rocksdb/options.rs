@@ -94,8 +94,8 @@ const LEVEL_MEMTABLES: u64 = 4;
 const COMPACTION_MEMTABLES: u64 = 12;
 
 /// The space that is enough for any compaction, in memtables. RocksDB stalls writes at 36 files in
-/// level 0, each the size of a memtable.
-const AMPLE_MEMTABLES: u64 = 64;
+/// level 0, each the size of a memtable, and a manual compaction passes through six more levels.
+const AMPLE_MEMTABLES: u64 = 36 + 6 * COMPACTION_MEMTABLES;
 
 /// Files are synced incrementally while they are written, in steps of this many bytes. One large
 /// fsync would delay the log's small ones.
