@@ -45,7 +45,9 @@ impl Client {
         // Whether this many bytes are free. The store asks before it writes the next part.
         let mut has_room = |bytes| {
             let free = self.free_for_compactions();
-            if free < bytes || free.saturating_add(MAX_KEPT_BYTES) < free_before {
+            // Once puts are rejected, pinned files would use up the space that is kept for deletes.
+            let max_kept = if inner.space.check_put().is_ok() { MAX_KEPT_BYTES } else { 0 };
+            if free < bytes || free.saturating_add(max_kept) < free_before {
                 self.renew_snapshot();
                 free_before = self.free_for_compactions();
             }

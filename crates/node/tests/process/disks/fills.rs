@@ -44,7 +44,7 @@ async fn no_member_ends_when_its_disk_is_filled_ten_times() {
 }
 
 /// Fills the disks until puts are rejected. All members must stay up, and must accept puts again
-/// after a deletion and a compaction.
+/// after a deletion and a compaction. During every other fill, they are also defragmented.
 async fn fill_and_delete(fills: u64) {
     let _alone = run_alone();
     let mut cluster = TestCluster::unstarted(3, &[], &[]);
@@ -53,7 +53,14 @@ async fn fill_and_delete(fills: u64) {
     cluster.start_all().await;
     for fill in 0..fills {
         let began = Instant::now();
+        let mut operators = JoinSet::new();
+        if fill % 2 == 1 {
+            for node in 0..3 {
+                operators.spawn(defragment_repeatedly(cluster.connection(node)));
+            }
+        }
         let (written, min_free) = fill_up(&cluster, &disks, SEED + fill).await;
+        operators.shutdown().await;
         println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", began.elapsed());
         for node in 0..3 {
             cluster.process(node).check().expect("member is still running");
@@ -111,6 +118,14 @@ async fn write(mut connection: Connection, mut random: Random, is_full: Arc<Atom
         }
     }
     written
+}
+
+async fn defragment_repeatedly(mut connection: Connection) {
+    loop {
+        // This fails when too little space is left.
+        let _ = connection.defragment(FILL_TIMEOUT).await;
+        tokio::time::sleep(BACKOFF).await;
+    }
 }
 
 async fn delete_and_compact(connection: &mut Connection) {
