@@ -345,7 +345,8 @@ fn an_installed_state_from_memory_is_compacted_though_other_compactions_wait() {
     let on_disk = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
     on_disk.install(&mut *snapshots.open_newest().unwrap()).unwrap();
     let needed = on_disk.keep_compactions_within(0).unwrap();
-    assert!(needed < 2 * 1024 * 1024, "a compaction needs {needed} bytes");
+    // Left in level 0, all 64 MiB would be compacted at once.
+    assert!(needed < 16 * 1024 * 1024, "a compaction needs {needed} bytes");
 }
 
 #[test]
